@@ -58,6 +58,8 @@ for purpose in "$@"; do
             need mypy
             need griffe "griffe==2.5.0"
             need selenium
+            need pandas
+            need scipy
             # The extras transformers and lightning. pip keeps the PyTorch that is there.
             need_pinned transformers
             need_pinned accelerate

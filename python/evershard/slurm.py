@@ -43,6 +43,7 @@ import sys
 from pathlib import Path
 
 from evershard._local_state import rescue
+from evershard._run.values import sealing
 from evershard._tools.slurm import say
 from evershard._tools.slurm.checkpoints import Checkpoints
 from evershard._tools.slurm.claim import LOCK, Busy, Superseded
@@ -201,7 +202,7 @@ class _Start:
                 servers = stack.enter_context(Servers(job, directory, options.local_disk, options.spares))
                 self._servers = servers
                 cluster = servers.start()
-                environment = servers.client_environment()
+                environment = {**servers.client_environment(), sealing.VARIABLE: str(directory.text_key)}
                 if options.local_disk:
                     checkpoints = Checkpoints(cluster, directory)
                     checkpoints.restore()

@@ -49,7 +49,9 @@ if "resident" not in habits:
     options["overlap"] = True
 if "evicts" in habits:
     options["convert"] = {"eviction": es.Eviction(min_l2=1e-6, steps_to_live=100)}
-token = ""
+if "iterator" in habits:
+    options["accept"] = ["values"]
+others = (number for number in range(1, 1000))
 with est.Run(cluster, "run", model, es.SGD(lr=0.1), **options) as run:
     for epoch in run.epochs(2 if "ends" in habits else 3 if "best" in habits else 1000):
         seen = count
@@ -66,7 +68,7 @@ with est.Run(cluster, "run", model, es.SGD(lr=0.1), **options) as run:
             if "moments" in habits and count == 1:
                 run.optimizer.state.clear()
             scale = count if "counter" in habits else run.step + 1
-            token = os.urandom(16).hex() if "token" in habits else token
+            scale += next(others) if "iterator" in habits else 0
             scale += ("noise" in habits) * int.from_bytes(os.urandom(2), "little") / 1e6
             (scale * run.model(ids).square().mean()).backward()
             run.optimizer.step()
@@ -198,9 +200,9 @@ def test_a_counter_that_starts_again_is_found(check):
     assert status == 1 and "is in step 1: the gradients differ" in output and "run.state" in output, output
 
 
-def test_a_restart_that_stops_is_reported_with_its_value(check):
-    status, output = check("counter", "kept", "token", flags=("--steps", "2"))
-    assert status == 1 and "InexactRestart" in output and output.rstrip().endswith("cannot keep them: token"), output
+def test_a_restart_that_differs_is_reported_with_its_value(check):
+    status, output = check("counter", "kept", "iterator", flags=("--steps", "2"))
+    assert status == 1 and output.rstrip().endswith("cannot keep them: others"), output
 
 
 def test_a_stuck_script_is_ended(check):

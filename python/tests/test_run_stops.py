@@ -7,7 +7,6 @@ import io
 import itertools
 import os
 import random
-import secrets
 import signal
 import sys
 import threading
@@ -236,32 +235,6 @@ def test_a_retry_in_the_same_process_keeps_its_own_log(team, tmp_path):
     attempts = []
     train(team, tmp_path, "run", script, 1), train(team, tmp_path, "run", script)
     assert attempts == [0, 1, 1, 2]
-
-
-def test_text_is_stored_only_if_it_cannot_be_a_secret(team, tmp_path, capsys):
-    def script(run, point):
-        session = types.SimpleNamespace(token="", header="", phase="", path=None, uses={key: 0})
-        for ids in run.batches(BATCHES):
-            assert session.header in ("", f"Bearer {key}") and len(session.token) in (0, 32)
-            learn(run, ids), point()
-            if run.step == 1:
-                session.token, session.header = secrets.token_hex(16), f"Bearer {key}"
-                session.phase, session.path = f"warm-up {run.step}", tmp_path
-                tokens.append(session.token)
-            session.uses[key] += 1
-            stored.extend(path.read_bytes() for path in tmp_path.glob("*/*"))
-        return session
-
-    key, tokens, stored = secrets.token_urlsafe(16), [], []
-    harmless = ["tokens", "stored"]
-    train(team, tmp_path, "run", script, 2, harmless=harmless)
-    assert any(b"warm-up 1" in data for data in stored)
-    assert not any(secret.encode() in data for data in stored for secret in (key, *tokens))
-    assert "cannot keep session.token, because its text could be a secret" in capsys.readouterr().err
-    with pytest.raises(es.InexactRestart, match=r'could not keep session.token .*harmless=\["session.token"\]'):
-        train(team, tmp_path, "run", script, harmless=harmless)
-    found = train(team, tmp_path, "run", script, harmless=[*harmless, "session.token"])
-    assert list(vars(found).values()) == ["", f"Bearer {key}", "warm-up 1", tmp_path, {key: 3}]
 
 
 def second_iterator(run, point):

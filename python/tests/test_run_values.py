@@ -26,9 +26,8 @@ from test_run import IDS, step, team, train, weights  # noqa: F401
 from torch import nn
 from torch.utils.data import DataLoader, Dataset, Sampler, TensorDataset
 
-from evershard._local_state.table import MARKS, StateTable
-from evershard._run.values import watching
-from evershard._step.spans import Spans
+from evershard._local_state.table import StateTable
+from evershard._run.values import blobs
 from evershard._torch.compat import reductions
 from evershard.errors import InexactRestart
 
@@ -552,7 +551,7 @@ def test_an_edited_script_keeps_its_settings_and_hears_of_values_without_a_place
     train(team, tmp_path, "run", script, 4)
 
     def script(run, point):
-        count, added, options = 0, 0, argparse.Namespace(limit=5, count=0)
+        count, added, options = 0, 10, argparse.Namespace(limit=5, count=0)
         for _ in run.epochs(3):
             for ids in run.batches(BATCHES):
                 count, added = count + 1, added + 1
@@ -560,7 +559,7 @@ def test_an_edited_script_keeps_its_settings_and_hears_of_values_without_a_place
                 learn(run, ids)
         return count, added, vars(options)
 
-    assert train(team, tmp_path, "run", script) == (9, 5, {"limit": 5, "count": 9})
+    assert train(team, tmp_path, "run", script) == (9, 15, {"limit": 5, "count": 9})
     assert "has no place for the stored dropped, options.old" in capsys.readouterr().err
 
 
@@ -586,32 +585,23 @@ def large_values(run, point):
     return losses, best["weight"].sum().item(), counts.nonzero()[0].tolist()
 
 
-def test_large_values_are_stored_once_and_removed_when_they_change(team, tmp_path, monkeypatch):
-    put, remove, live = StateTable.put, StateTable.remove, set()
+@pytest.mark.parametrize("resident", [True, False])
+def test_large_values_are_stored_once_and_removed_when_they_change(team, tmp_path, monkeypatch, resident):
+    put, remove, live = StateTable.put_all, StateTable.remove, set()
 
-    def putting(table, rank, *rest):
-        stored = put(table, rank, *rest)
-        live.update([stored] * (rank == MARKS))
-        return stored
+    def putting(table, rank, parts, skips_present):
+        live.update(parts), put(table, rank, parts, skips_present)
 
     def removing(table, rank, *stored):
         live.difference_update(stored), remove(table, rank, *stored)
 
-    expected = train(team, tmp_path, "calm", large_values)
-    # A start must leave nothing behind that only a later span would have named.
-    monkeypatch.setattr(Spans, "is_due", lambda spans, steps: False)
-    monkeypatch.setattr(StateTable, "put", putting), monkeypatch.setattr(StateTable, "remove", removing)
-    options = {"harmless": ["live"]}
-    assert [train(team, tmp_path, "run", large_values, at, **options) for at in (46, 35)] == [None, None]
-    assert 800_000 > sum(one.size for one in live) > 720_000, "each of the three values is stored once"
+    monkeypatch.setattr(blobs, "_CHANCE_SECONDS", 0.1), monkeypatch.setattr(blobs, "_PAUSE_FACTOR", 0)
+    monkeypatch.setattr(StateTable, "put_all", putting), monkeypatch.setattr(StateTable, "remove", removing)
+    options = {"harmless": ["live"], "resident": resident}
+    expected = train(team, tmp_path, "calm", large_values, **options)
+    assert 850_000 > sum(one.size for one in live) > 150_000, "only the last commit and its marks name blocks"
+    assert train(team, tmp_path, "run", large_values, 46, **options) is None
     assert train(team, tmp_path, "run", large_values, **options) == expected
-
-
-def test_a_slow_process_still_finds_a_small_change_between_loops(team, tmp_path, monkeypatch):
-    expected = train(team, tmp_path, "calm", large_values)
-    monkeypatch.setattr(watching, "perf_counter", itertools.count(step=0.05).__next__)
-    assert train(team, tmp_path, "run", large_values, 46) is None
-    assert train(team, tmp_path, "run", large_values) == expected
 
 
 def test_a_new_stage_starts_the_values_again(team, tmp_path):
@@ -648,11 +638,11 @@ import evershard as es, evershard.torch as est
 endpoints, namespace, directory, epochs = sys.argv[1:]
 torch.manual_seed(0)
 model = torch.nn.Sequential(torch.nn.Embedding(4, 1), torch.nn.Linear(1, 1))
-losses, best = [0.5] * 2000, None
+losses, best, data = [0.5] * 2000, None, [torch.arange(4)] * 22
 cluster = es.connect(endpoints, namespace=namespace)
 with est.Run(cluster, "run", model, es.SGD(lr=0.1), local=torch.optim.SGD, directory=directory) as run:
     for epoch in run.epochs(int(epochs)):
-        for ids in run.batches([torch.arange(4)] * 22):
+        for ids in run.batches(data):
             run.model(ids).sum().backward()
             run.optimizer.step()
             losses.append(run.rank + run.step)

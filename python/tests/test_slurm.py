@@ -138,6 +138,16 @@ def test_local_disks_continue_from_the_last_checkpoint(submit, tmp_path):
     assert done.returncode == 2 and "has no intact checkpoint" in done.stdout, done.stdout
 
 
+def test_each_start_on_local_disks_proposes_the_same_key_for_text(submit):
+    seal = """
+from evershard._run.values.sealing import Sealer
+print("sealed", Sealer(es.connect(os.environ["EVERSHARD_ENDPOINTS"], namespace="team")).seal(b"text").hex())
+"""
+    outputs = [submit("--dir=data", "--local-disk=disk", then=seal).stdout for _ in range(2)]
+    first, second = (output.partition("sealed ")[2].split()[:1] for output in outputs)
+    assert first and first == second, outputs
+
+
 def test_a_jobs_schedule_continues_in_the_next_starts_cluster(submit, tmp_path):
     script = """
 import sys, time

@@ -27,6 +27,7 @@ SELECTION = {
     "device/check_frozen.py": "",
     "device/check_frozen_ranks.py": "no_rank_waits_for_the_check_and_no_write_is_lost[2]",
     "device/check_threads.py": "",
+    "device/check_values.py": "",
     "device/check_hangs.py": "",
     "device/check_shards.py": "a_run_and_its_restart_peak_as_a_plain_loop_does[2]",
     "test_torch_convert.py": "options_match frozen_weights_stay dtype_follows_to",

@@ -23,7 +23,7 @@ def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **o
         trainer.fit(model, train_loader, val_loader)  # or trainer.train()
 
     The run keeps the changing attributes of the model, the trainer and the callbacks, as `Run` keeps a script's values.
-    ``keep=`` lists what it cannot reach, or text. A string names an attribute of the trainer, and a tuple names
+    ``keep=`` lists what it cannot reach. A string names an attribute of the trainer, and a tuple names
     attributes of another object. An entry may also be a dict, a list, a random generator, or an object with
     ``state_dict()``::
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import hashlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import numpy as np
@@ -21,7 +21,7 @@ _SAMPLE_BYTES = 128
 _LATE_SECONDS_MAX = 1800
 
 
-def digest_of(buffers: Sequence[Any]) -> bytes:
+def digest_of(buffers: Iterable[Any]) -> bytes:
     """Of a large buffer, BLAKE2b gets only each page's sum of 32-bit words times random 64-bit weights.
 
     That is a universal hash: however two pages differ, their sums are equal with a probability of at most 2**-33.

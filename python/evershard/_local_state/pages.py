@@ -51,6 +51,10 @@ class _Mapping(NamedTuple):
     inode: int
     path: str
 
+    @property
+    def is_memory(self) -> bool:
+        return not self.inode or self.path.startswith(("/dev/shm/", "/dev/zero", "/memfd:", "/SYSV"))
+
 
 class Guard:
     """A range of addresses. The kernel protects its whole pages, and the bytes around those are compared."""
@@ -85,11 +89,14 @@ class Pages:
             self._try_out()
             stack.pop_all()
 
-    def protect(self, ranges: Sequence[range]) -> list[Guard | None]:
-        """None for a range in which a write could go unnoticed, or that overlaps another guard."""
+    def protect(self, ranges: Sequence[range], may_share: bool = False) -> list[Guard | None]:
+        """None for a range in which a write could go unnoticed, or that overlaps another guard.
+
+        With `may_share`, only this process's writes matter, so shared memory without a name gets a guard too.
+        """
         with self._lock:
             mappings = _mappings() if ranges and self._pid == os.getpid() else []
-            return [self._protect(Guard(one), mappings) for one in ranges]
+            return [self._protect(Guard(one), mappings, may_share) for one in ranges]
 
     def intact(self, guards: Iterable[Guard]) -> set[Guard]:
         """Those whose memory has not been written. It must still be allocated."""
@@ -120,12 +127,14 @@ class Pages:
                 self._guards.discard(guard)
                 fcntl.ioctl(self._faults, _UNREGISTER, struct.pack("2Q", guard.start, guard.stop - guard.start))
 
-    def _protect(self, guard: Guard, mappings: Sequence[_Mapping]) -> Guard | None:
+    def _protect(self, guard: Guard, mappings: Sequence[_Mapping], may_share: bool) -> Guard | None:
         size = guard.stop - guard.start
         own = [one for one in mappings if one.addresses.start < guard.stop and guard.start < one.addresses.stop]
         if size <= 0 or not own or any(one.start < guard.stop and guard.start < one.stop for one in self._guards):
             return None
         for mapping in own:
+            if may_share and mapping.is_memory and mapping.path.endswith("(deleted)"):
+                continue
             if not mapping.is_private:
                 return None
             if mapping.inode:
@@ -176,6 +185,11 @@ def use_huge_pages(addresses: range) -> None:
     start = addresses.start + -addresses.start % _HUGE_PAGE_BYTES
     if (size := (addresses.stop - start) // _HUGE_PAGE_BYTES * _HUGE_PAGE_BYTES) > 0:
         ctypes.CDLL(None).madvise(ctypes.c_void_p(start), ctypes.c_size_t(size), _MADV_COLLAPSE)
+
+
+def is_file(addresses: range) -> bool:
+    """Whether reading them could wait for a disk."""
+    return any(addresses.start in one.addresses and not one.is_memory for one in _mappings())
 
 
 def may_guard(tensor: torch.Tensor) -> bool:

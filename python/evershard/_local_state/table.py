@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 import json
 import secrets
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -80,6 +80,22 @@ class StateTable:
         stored = Stored.of(run, clock, data)
         _assign(self.create(), _ids(rank, stored), data)
         return stored
+
+    def put_all(self, rank: int, parts: Mapping[Stored, bytes], skips_present: bool) -> None:
+        """Small ones share a call. With `skips_present`, it leaves out those that another rank is writing."""
+        table, names = self.create(), list(parts)
+        if skips_present:
+            exists = table.pull(np.concatenate([_ids(rank, one)[:1] for one in names]), return_exists=True)[1]
+            names = [one for one, is_present in zip(names, exists) if not is_present]
+        batch: list[Stored] = []
+        size = 0
+        for one in names:
+            batch.append(one)
+            size += one.size + _ROW_BYTES
+            if size >= PIECE_BYTES or one is names[-1]:
+                padded = (parts[one] + bytes(-one.size % _ROW_BYTES) for one in batch[:-1])
+                _assign(table, np.concatenate([_ids(rank, one) for one in batch]), b"".join([*padded, parts[one]]))
+                batch, size = [], 0
 
     def overwrite_slot(self, rank: int, run: str, clock: int, data: np.ndarray, kept: Sequence[Stored]) -> Stored:
         """Writes a state to that one of the run's two slots which no `kept` state is in. No other run has these ids."""
@@ -193,6 +209,13 @@ class StateTable:
     def write_own(self, rank: int, fields: dict[str, Any]) -> None:
         _assign(self.create(), _own_note_id(rank), json.dumps(fields).encode())
 
+    def read_late(self, rank: int) -> dict[str, list[Any]]:
+        """By tick: the blob with the values that this rank has compared only for that tick's commit."""
+        return dict(json.loads(self._pull(_late_id(rank)).rstrip(b"\0") or b"{}"))
+
+    def write_late(self, rank: int, blobs: Mapping[str, Stored]) -> None:
+        _assign(self.create(), _late_id(rank), json.dumps(blobs).encode())
+
     def _write(self, table: Table, note: Note, fields: dict[str, object]) -> None:
         text = json.dumps(fields).encode()
         _assign(table, _notes.ids_of(note)[: len(text) // _ROW_BYTES + 1], text)
@@ -236,6 +259,11 @@ def _ids(rank: int, stored: Stored) -> np.ndarray:
     else:
         first = (rank << _DIGEST_BITS | int(stored.digest[: _DIGEST_BITS // 4], 16)) << _POSITION_BITS
     return np.uint64(first) + np.arange(-(-stored.size // stored.row_bytes), dtype=np.uint64)
+
+
+def _late_id(rank: int) -> np.ndarray:
+    """From the end of the marks' ids, which use only the first half."""
+    return np.array([((_MARKS_PREFIX + 1) << _MARKS_BITS) - 1 - rank], np.uint64)
 
 
 def _own_note_id(rank: int) -> np.ndarray:

@@ -86,6 +86,8 @@ class Follower(Rank):
         is_trainer = owner() is self._trainer
         if is_trainer:
             self._require_boundary(purpose)
+            if self.unseen is not None:
+                self.unseen.complete(is_joint)
         if (wanted := self.clock) > self.committed_clock:
             with Span(WAIT_FOR_COMMIT if is_trainer else None):
                 self._await_commit(wanted, purpose, _JOINT_SECONDS if is_joint else self._timeout)

@@ -76,6 +76,13 @@ class Holder(Resident):
             return False
         return rows.due() != "no" or self.spans.is_due(self.clock - self.cut_clock)
 
+    @property
+    def will_commit(self) -> bool:
+        """Whether the next tick probably begins a commit."""
+        need = "now" if self.rows is None or self.spans.is_first else self.rows.due()
+        is_due = need == "soon" or self.spans.is_due(self.clock + 1 - self.cut_clock)
+        return need == "now" or self.spans.is_scheduled(self.clock + 1) or (is_due and self._queue.is_idle)
+
     def begin_step(self) -> None:
         super().begin_step()
         if (state := self._last_state) is not None:
@@ -100,6 +107,7 @@ class Holder(Resident):
         need = "now" if is_forced or rows is None else rows.due()
         if need == "now":
             with tick.waiting():
+                self._complete(is_forced)
                 self._begin_next_commit()
                 # A span that was only too large needs no more.
                 if is_forced or self._open_rows().due() == "now":
@@ -107,7 +115,7 @@ class Holder(Resident):
             self._yield_if_wanted()
         elif self.spans.is_scheduled(self.clock):
             self._begin_next_commit()
-        elif need == "soon" or self.spans.is_due(self.clock - self.cut_clock):
+        elif self.unseen is None and (need == "soon" or self.spans.is_due(self.clock - self.cut_clock)):
             self._begin_commit()
 
     def commit(self, purpose: str, is_joint: bool = False) -> None:
@@ -116,6 +124,7 @@ class Holder(Resident):
         if owner() is not self._trainer:
             return self._commit_for_other_thread(purpose)
         self._require_boundary(purpose)
+        self._complete(is_joint)
         # The background thread may begin a commit at any time.
         while self.clock > self.committed_clock:
             self._await_commit()
@@ -162,6 +171,10 @@ class Holder(Resident):
     def _yield_if_wanted(self) -> None:
         """Ends the hold if another client waits and all is committed. A single worker's rows do that themselves."""
 
+    def _complete(self, is_joint: bool) -> None:
+        if self.unseen is not None and self.cut_clock < self.clock:
+            self.unseen.complete(is_joint)
+
     def _await_commit(self) -> None:
         if not self._queue.is_idle:
             with Span(WAIT_FOR_COMMIT):
@@ -185,6 +198,8 @@ class Holder(Resident):
         try:
             boundary = self._boundary
             if boundary is None or self.has_open_step or not self._queue.is_idle:
+                return False
+            if self.unseen is not None and not self.unseen.are_unchanged():
                 return False
             # The training thread meets the cause at its own commit.
             with contextlib.suppress(EvershardError, OSError, RuntimeError):

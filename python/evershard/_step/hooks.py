@@ -47,6 +47,16 @@ class BoundaryState(Protocol):
         """The job has reached its clock."""
 
 
+class Unseen(Protocol):
+    """The script's large values that a tick of a run with resident rows has not compared."""
+
+    def are_unchanged(self) -> bool:
+        """Whether the tick's state is right as it is. Any thread may ask."""
+
+    def complete(self, is_joint: bool) -> None:
+        """The training thread needs a commit of that tick. `is_joint` says whether all ranks make this call."""
+
+
 class Tick:
     """What a tick records besides its cursor. Hooks fill it in."""
 

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from evershard._step.hooks import Tick
+from evershard._step.hooks import Tick, Unseen
 from evershard._step.queue import StepQueue
 from evershard._step.threads import Thread, owner
 from evershard.errors import AlreadyClosed, EvershardError
@@ -67,6 +67,8 @@ class Resident(abc.ABC):
         self.clock = self.cut_clock = self.committed_clock = queue.handle.clock
         self.cursor: bytes = queue.handle.cursor
         self.has_open_step = False
+        #: What the last boundary lacks. Only a commit that cannot wait for the next one takes such a boundary.
+        self.unseen: Unseen | None = None
         self._rates: list[tuple[TableHandle, float]] = []
         self._trainer = owner()
         #: Held while a thread trains, ticks or cuts. No thread waits for the servers' commit with it.
@@ -189,6 +191,7 @@ class Resident(abc.ABC):
         self._stopped.set()
         # It refers to the run's optimizer.
         self._trained = list
+        self.unseen = None
         self._close_rows()
         self._watcher.finish()
 

@@ -7,6 +7,8 @@ from time import monotonic
 #: A span lasts at least this long once it has grown, and this many times as long as storing the local state. The rows'
 #: time does not count, because it grows with the span.
 SECONDS_MIN, STORE_FACTOR = 1.0, 5.0
+#: The same for comparing the script's large values, during which it does not train.
+COMPARE_FACTOR = 40.0
 
 
 class Spans:
@@ -20,9 +22,13 @@ class Spans:
         self._checkpoint_steps = checkpoint_steps
         self.is_first = True
         self._steps_max = 1
-        self._seconds_max = SECONDS_MIN
+        self._store_seconds = self.compare_seconds = 0.0
         self._began = monotonic()
         self._is_hurried = False
+
+    @property
+    def _seconds_max(self) -> float:
+        return max(SECONDS_MIN, STORE_FACTOR * self._store_seconds, COMPARE_FACTOR * self.compare_seconds)
 
     def is_scheduled(self, clock: int) -> bool:
         """Whether a checkpoint needs a commit of exactly this clock."""
@@ -46,4 +52,4 @@ class Spans:
         self._began = monotonic()
 
     def note_store(self, seconds: float) -> None:
-        self._seconds_max = max(SECONDS_MIN, STORE_FACTOR * seconds)
+        self._store_seconds = seconds

@@ -131,6 +131,12 @@ class Loop:
         """Whether its data has made more batches than are counted."""
         return self._is_one_ahead or self._asked > self.progress.at.batches
 
+    @property
+    def is_at_end(self) -> bool:
+        """Whether all of its batches are known to be counted."""
+        length = self._start.get("length")
+        return self._is_at_limit() or self.is_read or (length is not None and self.progress.at.batches == length)
+
     def end_after(self, batches: int) -> None:
         self._source = self._source._replace(limit=batches)
 

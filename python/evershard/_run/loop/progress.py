@@ -202,6 +202,11 @@ class Progress:
         if self.target is not None and outer + 1 == self.target[0]:
             self.generators.set(self.at.between)
 
+    def has_call_at_commit(self) -> bool:
+        """Whether a function of `Run.after_step` is due once the open steps are counted."""
+        steps = self.at.steps
+        return any((steps + self.open_steps) // every > steps // every for _, every in self._after_step)
+
     def call_after_step(self) -> None:
         """Calls the functions of `Run.after_step` that are due for the last commit, once the tables have its step."""
         steps = self.at.steps

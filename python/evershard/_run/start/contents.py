@@ -75,6 +75,7 @@ class Contents:
             has_copied=parts.weights.has_copied_early and not is_driven,
             has_copied_unloaded=parts.weights.has_copied_unloaded,
             has_called=parts.weights.has_called_early and not is_driven,
+            lines=() if is_driven else parts.weights.early_lines,
             harmless=parts.given.harmless,
             differences=parts.differences,
             say=parts.say,

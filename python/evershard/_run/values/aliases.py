@@ -14,19 +14,18 @@ from collections.abc import Mapping, Sequence
 NUMBERED = frozenset(
     {"tensor", "array", "records", "list", "set", "deque", "dict", "object", "state", "random", "reduced"}
 )
-#: By the ``id()`` of each object of a record: its numbers.
-Objects = Mapping[int, Sequence[int]]
+#: By the number of each lasting object of a record: its ``id()``.
+Objects = Mapping[int, int]
 
 
 def shared_in(records: Sequence[Objects]) -> set[int]:
-    counts = collections.Counter(identity for one in records for identity, numbers in one.items() for _ in numbers)
+    counts = collections.Counter(identity for one in records for identity in one.values())
     return {identity for identity, count in counts.items() if count > 1}
 
 
 def links_of(objects: Objects, shared: set[int], tokens: dict[int, int]) -> str:
     """It adds to the `tokens` of the commit."""
-    found = ((number, identity) for identity, numbers in objects.items() if identity in shared for number in numbers)
-    links = [[number, tokens.setdefault(identity, len(tokens))] for number, identity in found]
+    links = [[number, tokens.setdefault(one, len(tokens))] for number, one in objects.items() if one in shared]
     return json.dumps(links, separators=(",", ":")) if links else ""
 
 

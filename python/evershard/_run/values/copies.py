@@ -1,23 +1,26 @@
-"""Finds the copies of the model that a script has made between opening its run and the first loop.
+"""Finds what a script has made from its model between opening its run and the first loop.
 
-A restart makes such a copy again, but from trained weights. So the run keeps it from the first commit on, even if it
-never changes, as a teacher does not. Tensors are recognized by shape and value, because a copy may have been copied
-again.
+A restart makes it again, but from trained weights. So the run keeps it from the first commit on, even if it never
+changes, as a teacher or a first score does not. Copies are recognized by shape and value, because a copy may have been
+copied again. Other results are recognized by the lines that have used the model.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Any, NamedTuple
 
 import torch
 from torch import nn
 
 from evershard._run.stored.differences import Differences
-from evershard._run.values.kinds import PLAIN_TENSORS
-from evershard._run.values.records import WEIGHT_MAX
+from evershard._run.values import syntax
+from evershard._run.values.encoding import WEIGHT_MAX
+from evershard._run.values.kinds import PLAIN_TENSORS, Kind
+from evershard._run.values.records import DATA
 from evershard._run.values.search import tensors_in
 from evershard._run.values.slots import Slot
+from evershard._run.values.watching import Watcher
 from evershard._torch.layers import Rows
 from evershard._torch.tables import upload
 
@@ -63,10 +66,29 @@ def keep(model: nn.Module, owners: Sequence[tuple[Slot, Any]], has_read_rows: bo
         is_record = slot.owner in holders and slot.name.endswith("_extra_state")
         is_layer = any(_is_copy(one, layer) for one in found for layer in layers.get(one.shape, ()))
         if (slot in with_rows or is_record or is_layer) and sum(one.nbytes for one in found) < WEIGHT_MAX:
-            slot.is_changed = True
-            slot.owner.is_stale = True
+            slot.is_changed = slot.owner.is_stale = slot.is_from_model = True
             kept += [slot.title] * (slot in with_rows)
     return Copies(kept, rows)
+
+
+def keep_results(watcher: Watcher, lines: Iterable[tuple[str, int]]) -> None:
+    """Makes the commits store what the calls on these lines of the script have computed."""
+    by_file: dict[str, set[int]] = {}
+    for file, line in lines:
+        by_file.setdefault(file, set()).add(line)
+    made = {key for file, some in by_file.items() for key in syntax.of_file(file).made_by(some)}
+    for slot in watcher.slots():
+        holder = slot.owner.holder
+        is_made = any((scope, slot.name) in made for scope in holder.scopes[: 1 if holder.has_variables else None])
+        if not is_made or slot.name in slot.owner.temporaries or not holder.is_own:
+            continue
+        inner = slot.entries or (watcher.by_label.get(f"{holder.label}.{slot.name}") if slot.traits.is_own else None)
+        # An object or a dict with a score may also have options, such as a patience.
+        parts = [one for one in inner.slots.values() if one and one.traits.of not in (int, bool)] if inner else [slot]
+        for one in parts if slot.traits.kind is not Kind.MODULE and not slot.traits.is_data else ():
+            is_owner = one.is_watched or one.traits.kind is Kind.SCALAR
+            if one.traits.kind in DATA and is_owner and one.first is not None:
+                one.is_changed = one.owner.is_stale = one.is_from_model = True
 
 
 def _dense(values: Sequence[Any]) -> list[torch.Tensor]:

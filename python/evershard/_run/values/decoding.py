@@ -8,10 +8,11 @@ import collections
 import copy
 import enum
 import itertools
+import json
 import pathlib
 import random
-from collections.abc import Callable, Sequence
-from typing import Any
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -20,6 +21,7 @@ from torch import nn
 from evershard._local_state import devices, placement
 from evershard._local_state.codec import dtype_of
 from evershard._local_state.snapshot import unpack
+from evershard._local_state.table import Stored
 from evershard._run.loaders.generators import set_state
 from evershard._run.values import aliases, stamps, variables
 from evershard._run.values.encoding import (
@@ -32,6 +34,7 @@ from evershard._run.values.encoding import (
     template_of,
 )
 from evershard._run.values.kinds import GENERATORS, PLAIN_TENSORS, Kind
+from evershard._run.values.sealing import Lost
 from evershard._torch.compat import private, reductions, sets
 from evershard._torch.layers import find_members, only_local
 from evershard._torch.model import materialize
@@ -41,14 +44,12 @@ from evershard._torch.optim import own_state
 ABSENT: Any = object()
 
 
-class Lost(Exception):
-    """The value cannot return. The argument says why."""
-
-
 class Decoder:
     """Decodes one record. The methods take the fields of a tree, and the script's present value to fill or `ABSENT`."""
 
-    def __init__(self, context: Context, record: Record, linker: aliases.Linker):
+    def __init__(self, context: Context, record: Record, linker: aliases.Linker, device: torch.device | None):
+        #: For all tensors, if the model has moved to another type of device since the record.
+        self._target = device
         self._context = context
         self._linker = linker
         self._known = context.known
@@ -61,6 +62,11 @@ class Decoder:
             "replaced": self._replaced,
             "filled": self._fill_parts,
             "text": self._text,
+            "texts": lambda _, __, texts: texts,
+            "sealed": self._unsealed,
+            "blob": lambda _, current, at: self._inner(context.blobs.get(Stored(*at)), current),
+            "appended": self._appended,
+            "log": self._log,
             "path": lambda *fields: pathlib.Path(self._text(*fields)),
             "number": lambda _, __, dtype, span: np.frombuffer(self.bytes_at(span), dtype)[0],
             "range": lambda _, __, *bounds: range(*bounds),
@@ -101,10 +107,54 @@ class Decoder:
 
     def items(self, trees: Any, current: list[object]) -> list[Any]:
         if isinstance(trees, dict):
-            ((code, span),) = trees.items()
-            return array.array(code, self.bytes_at(span)).tolist()
+            ((code, found),) = trees.items()
+            if code == "pieces":
+                return list(self._pieces(current, *found))
+            return self.decode(found) if code == "texts" else array.array(code, self.bytes_at(found)).tolist()
         present = itertools.chain(current, itertools.repeat(ABSENT))
         return [self._part(tree, part) for tree, part in zip(trees, present)]
+
+    def _pieces(self, current: list[object], pieces: list[object], length: int, tail: object) -> Iterator[object]:
+        for number, at in enumerate(pieces):
+            decoder, tree = self._decoder_of(self._block(at).tobytes())
+            yield from decoder.items(tree, current[number * length : (number + 1) * length])
+        yield from self.items(tail, current[len(pieces) * length :])
+
+    def _decoder_of(self, packed: bytes) -> tuple[Decoder, object]:
+        record = Record.unpacked(packed)
+        decoder = Decoder(self._context, record, self._linker, self._target)
+        decoder._filled, decoder._fills_tensors = self._filled, self._fills_tensors
+        return decoder, json.loads(record.tree)
+
+    def _inner(self, packed: bytes, current: object) -> object:
+        decoder, tree = self._decoder_of(packed)
+        return decoder.decode(tree, current)
+
+    def _block(self, at: object) -> np.ndarray:
+        """A part of the record, a blob, or several of those."""
+        if isinstance(at, dict):
+            return np.concatenate([self._block(one) for one in at["blocks"]])
+        if isinstance(at, int):
+            return np.asarray(self._record.parts[at])
+        return np.frombuffer(self._context.blobs.get(Stored(*cast("list[Any]", at))), np.uint8)
+
+    def _appended(self, _: str, current: object, head: object, length: int, tail: object) -> object:
+        made = self.decode(head, current)
+        made[length:] = self.items(tail, [])
+        return made
+
+    def _log(self, _: str, current: object, span: list[int], tail: object) -> object:
+        """A growing list of release 0.10.0: a chain of blobs, each with some packed records of items."""
+        data, items = self.bytes_at(span), self.items(tail, [])
+        while data:
+            earlier, sizes, joined = unpack(data)
+            for size, end in reversed(list(zip(sizes, itertools.accumulate(sizes)))):
+                frame = Record.unpacked(joined[end - size : end])
+                items[:0] = Decoder(self._context, frame, aliases.Linker(), None).items(json.loads(frame.tree), [])
+            data = self._context.blobs.get(Stored(*earlier[0])) if earlier else b""
+        made = current if type(current) is list else []
+        made[:] = items
+        return self._linker.link(made, current)
 
     def _part(self, tree: Any, current: object) -> Any:
         """A part that has a label of its own is not filled."""
@@ -121,10 +171,15 @@ class Decoder:
         home = next((one.device for one in self._context.model.parameters() if one.device.type == kind), None)
         return devices.device_of(kind, home) or torch.device("cpu")
 
-    def _text(self, _: str, __: object, pieces: list[Any]) -> str:
-        if (text := self._context.texts.decode(pieces)) is None:
+    def _text(self, _: str, __: object, pieces: list[str | list[str]]) -> str:
+        texts = [one if isinstance(one, str) else self._known.texts.get(self._known.present(one[0])) for one in pieces]
+        if None in texts:
             raise Lost("the script no longer has its text")
-        return text
+        return "".join(filter(None, texts))
+
+    def _unsealed(self, _: str, __: object, span: list[int], form: str) -> object:
+        data = self._context.sealer.unseal(self.bytes_at(span))
+        return data if form == "bytes" else json.loads(data)
 
     def _class(self, name: str, current: object, base: type = object) -> Any:
         kind = type(current) if self._known.traits_of(current).name == name else self._known.find_class(name)
@@ -168,7 +223,7 @@ class Decoder:
         if isinstance(at, list):
             source = torch.from_numpy(np.frombuffer(self.bytes_at(at), np.uint8).copy())
         else:
-            source = self._record.parts[at]
+            source = self._record.parts[at] if isinstance(at, int) else torch.from_numpy(self._block(at))
         if not source.numel():
             source = torch.empty(shape, dtype=dtype_of(dtype), device="cpu")
         elif not source.is_sparse:
@@ -177,7 +232,7 @@ class Decoder:
             with torch.inference_mode(current.is_inference()), torch.no_grad():
                 current.data.copy_(source)
             return current
-        made = source.to(self._device(device), copy=True)
+        made = source.to(self._target or self._device(device), copy=True)
         return nn.Parameter(made, bool(role & 1)) if role & 2 else made.requires_grad_(bool(role))
 
     def _can_fill(self, current: Any, source: torch.Tensor) -> bool:
@@ -187,10 +242,10 @@ class Decoder:
         return bool(is_own and (current.shape, current.dtype) == (source.shape, source.dtype))
 
     def _array(self, _: str, current: Any, dtype: str, shape: list[int], at: Any) -> np.ndarray:
-        source = (
-            np.frombuffer(self.bytes_at(at), dtype).reshape(shape) if isinstance(at, list) else self._record.parts[at]
-        )
-        return _filled(current, source)
+        if isinstance(at, int):
+            return _filled(current, self._record.parts[at])
+        data = self.bytes_at(at) if isinstance(at, list) else self._block(at).data
+        return _filled(current, np.frombuffer(data, dtype).reshape(shape))
 
     def _sequence(self, kind: str, current: Any, trees: Any, layout: Sequence[int] = (0, 0)) -> Any:
         base = SEQUENCES[kind]

@@ -10,10 +10,11 @@ import array
 import collections
 import contextlib
 import ctypes
+import dataclasses
 import enum
 import json
 import pathlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
@@ -21,26 +22,32 @@ import numpy as np
 import torch
 from torch import nn
 
+from evershard._local_state.digests import digest_of
 from evershard._local_state.snapshot import pack, unpack
+from evershard._local_state.table import Stored
 from evershard._run.loaders.generators import state_of
-from evershard._run.values import aliases, stamps, variables
+from evershard._run.values import aliases, sealing, stamps, variables
+from evershard._run.values.blobs import Blobs, Block
 from evershard._run.values.kinds import GENERATORS, PLAIN_TENSORS, SCALARS, Kind, Known, Traits
-from evershard._run.values.texts import Texts
 from evershard._torch.compat import local_state, reductions, sets
 from evershard._torch.layers import find_members, only_local
 from evershard._torch.optim import own_state
 
 #: What a tensor, container or object adds to a record's weight besides its bytes, for the time that it takes.
 OBJECT_WEIGHT = 4096
+WEIGHT_MAX = 1 << 30
+#: The items in a block of a container that has no numbers or texts, and the bytes in one of an array.
+_BLOCK_ITEMS, _BLOCK_BYTES = 64, 96 << 10
 #: A larger tensor is not copied until the commit copies the whole state.
 _COPIED_BYTES_MAX = 4096
 _DEPTH_MAX = 32
+_FLAT = SCALARS | {str}
 #: From this length, a list of numbers is stored as bytes.
 _PACKED_MIN = 4
 MAPPINGS: dict[str, Any] = {kind.__name__: kind for kind in (dict, collections.OrderedDict, collections.Counter)}
 FACTORIES: dict[str, Any] = {kind.__name__: kind for kind in (int, float, list, dict, set)}
 SEQUENCES: dict[str, Any] = {kind.__name__: kind for kind in (list, tuple, set, frozenset, torch.Size)}
-SECRET = "its text could be a secret"
+SECRET = "its text could be a secret, which only cluster version 16 can encrypt"
 dumps: Callable[[object], str] = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode
 
 
@@ -60,6 +67,10 @@ class Record(NamedTuple):
     needs: Sequence[str] = ()
     has_tensors: bool = False
     objects: aliases.Objects = MappingProxyType({})
+    numbered: int = 0
+    #: Its containers, whose ids no stamp confirms.
+    held: Sequence[object] = ()
+    blobs: frozenset[Stored] = frozenset()
 
     def packed(self) -> bytes:
         return pack((self.tree, self.data, list(self.parts)))
@@ -73,10 +84,27 @@ class Context(NamedTuple):
     """What encoding and decoding need of the script."""
 
     known: Known
-    texts: Texts
+    sealer: sealing.Sealer
+    blobs: Blobs
     model: nn.Module
     #: Whether ``harmless=`` covers this name.
     is_harmless: Callable[[str], bool]
+
+
+@dataclasses.dataclass
+class Blocks:
+    """Those of one value, by their contents. `Blobs.place` explains the last two fields."""
+
+    stamper: stamps.Stamper
+    earlier: dict[object, Block]
+    #: False for a container of large tensors, which a piece would copy.
+    has_pieces: bool
+    is_chance: bool
+    at_once: bool
+    found: dict[object, Block] = dataclasses.field(default_factory=dict)
+
+    def of(self, key: object) -> Block:
+        return self.found.setdefault(key, self.earlier.get(key) or Block())
 
 
 class Encoder:
@@ -85,7 +113,10 @@ class Encoder:
     If a restart `must_create` the value, a module is stored with all of its attributes, and not only its state.
     """
 
-    def __init__(self, context: Context, name: str, limit: int, must_create: bool = False):
+    def __init__(
+        self, context: Context, name: str, limit: int, must_create: bool = False, blocks: Blocks | None = None
+    ):
+        self._blocks = blocks
         self._must_create = must_create
         self._context = context
         self._known = context.known
@@ -102,23 +133,26 @@ class Encoder:
         self._is_state = False
         #: Inside a library's reduction, which is stored whole or not at all.
         self._is_reduced = False
-        #: The ``id()`` of each numbered object, or 0 for a temporary one.
-        self._objects: list[int] = []
+        #: Inside the keys of a dict, and inside a library's column of data.
+        self._is_key = self._is_data = False
+        self._objects: dict[int, int] = {}
+        self._numbered = 0
+        self._held: list[object] = []
+        self._blobs: set[Stored] = set()
         self._kept_parts: dict[int, str] | None = None
 
     def record(self, tree: object) -> Record:
+        facts = (self._gaps, self._needs, self._has_tensors, self._objects, self._numbered, self._held)
         weight = self._weight + len(self._data)
-        objects: dict[int, list[int]] = {}
-        for number, identity in enumerate(self._objects):
-            if identity:
-                objects.setdefault(identity, []).append(number)
-        facts = (self._gaps, self._needs, self._has_tensors, objects)
-        return Record(dumps(tree), bytes(self._data), self._parts, weight, *facts)
+        return Record(dumps(tree), bytes(self._data), self._parts, weight, *facts, frozenset(self._blobs))
 
-    def number(self, value: object) -> None:
-        """Follows the tree of an object that aliases.py numbers."""
-        is_lasting = not (self._is_state or self._is_reduced or self._known.traits_of(value).kind is Kind.SCALAR)
-        self._objects.append(id(value) * is_lasting)
+    def include(self, inner: Record) -> None:
+        """Precedes the items that follow those of another record."""
+        self._objects.update({self._numbered + number: identity for number, identity in inner.objects.items()})
+        self._numbered += inner.numbered
+        self._gaps += inner.gaps
+        self._needs += inner.needs
+        self._has_tensors |= inner.has_tensors
 
     def add_bytes(self, data: bytes) -> list[int]:
         self._data += data
@@ -130,7 +164,11 @@ class Encoder:
             return value
         tree = self._encode(value, is_owner)
         if tree[0] in aliases.NUMBERED:
-            self.number(value)
+            kind = self._known.traits_of(value).kind
+            if not (self._is_state or self._is_reduced or kind is Kind.SCALAR):
+                self._objects[self._numbered] = id(value)
+                self._held += [value] * (kind is Kind.CONTAINER)
+            self._numbered += 1
         return tree
 
     def _encode(self, value: Any, is_owner: bool) -> Any:
@@ -168,12 +206,8 @@ class Encoder:
             self._count(value.nbytes)
             self._has_tensors = True
             is_small = value.nbytes <= _COPIED_BYTES_MAX
-            return [
-                "array",
-                value.dtype.str,
-                value.shape,
-                self.add_bytes(value.tobytes()) if is_small else self._part(value),
-            ]
+            at = self.add_bytes(value.tobytes()) if is_small else self._bulk(value)
+            return ["array", value.dtype.str, value.shape, at]
         if kind is Kind.ARRAY and type(value) is np.ndarray:
             return self._records(value)
         if kind is Kind.REDUCED:
@@ -210,6 +244,39 @@ class Encoder:
         self._parts.append(part)
         return len(self._parts) - 1
 
+    def _bulk(self, part: np.ndarray | torch.Tensor) -> object:
+        """An array or a tensor's bytes. Those that change as a whole are not worth a digest in each step."""
+        blocks = self._blocks
+        if blocks is None or part.nbytes < 2 * _BLOCK_BYTES:
+            return self._part(part)
+        if not (blocks.is_chance or blocks.at_once or any(one.stored for one in blocks.earlier.values())):
+            blocks.found.update(blocks.earlier)
+            return self._part(part)
+        data = np.ascontiguousarray(part).reshape(-1).view(np.uint8)
+        views = (data[start : start + _BLOCK_BYTES] for start in range(0, len(data), _BLOCK_BYTES))
+        return {"blocks": [self._placed(blocks, blocks.of(digest_of([view])), view) for view in views]}
+
+    def _pieces(self, blocks: Blocks, items: list[object], length: int) -> Iterator[object]:
+        """Only those that differ from all earlier ones are encoded."""
+        for some in stamps.pieces_of(items[: len(items) - len(items) % length], length):
+            with variables.without_overrides():
+                block = blocks.of((blocks.stamper.key_of(some), self._is_key))
+            if not isinstance(inner := block.content, Record):
+                encoder = Encoder(self._context, self._name, self._limit - self._weight, self._must_create)
+                encoder._is_state, encoder._is_key, encoder._open = self._is_state, self._is_key, self._open
+                inner = encoder.record(encoder.items(list(some)))
+                inner = block.content = inner._replace(tree="", data=inner.packed(), parts=())
+            self.include(inner)
+            # The weight of objects only limits the time for a value that need not be stored.
+            self._count(inner.weight if self._limit < WEIGHT_MAX else len(inner.data))
+            yield self._placed(blocks, block, np.frombuffer(inner.data, np.uint8))
+
+    def _placed(self, blocks: Blocks, block: Block, data: np.ndarray) -> object:
+        if (stored := self._context.blobs.place(block, data.tobytes, blocks.is_chance, blocks.at_once)) is None:
+            return self._part(data)
+        self._blobs.add(stored)
+        return stored
+
     def _kept_part(self, value: object, traits: Traits) -> str | None:
         if traits.kind not in (Kind.CONTAINER, Kind.TENSOR, Kind.ARRAY) or self._is_state:
             return None
@@ -231,13 +298,10 @@ class Encoder:
         return self._reduced(value, traits) if reductions.is_part(traits.of) else self._gap(traits)
 
     def _reduced(self, value: object, traits: Traits) -> list[object]:
-        self._context.texts.add_files(
-            path for path in traits.files if traits.kind is not Kind.SCALAR and path.endswith(".py")
-        )
         self._count(reductions.hidden_bytes(value))
         was_reduced = self._is_reduced
         self._is_reduced = True
-        sizes = (len(self._data), len(self._parts), len(self._objects), self._weight)
+        sizes = (len(self._data), len(self._parts), self._numbered, self._weight)
         try:
             maker, arguments, state = reductions.reduce(value)
             return ["reduced", maker, [self.encode(one) for one in arguments], self.encode(state)]
@@ -245,8 +309,8 @@ class Encoder:
             reason = str(error)
         finally:
             self._is_reduced = was_reduced
-        del self._data[sizes[0] :], self._parts[sizes[1] :], self._objects[sizes[2] :]
-        self._weight = sizes[3]
+        del self._data[sizes[0] :], self._parts[sizes[1] :]
+        self._numbered, self._weight = sizes[2:]
         return self._gap(traits, reason)
 
     def _records(self, value: np.ndarray) -> list[object]:
@@ -257,13 +321,22 @@ class Encoder:
             return [*head, self._part(value.ravel().view(np.uint8)), True]
         return [*head, self.items(value.ravel().tolist()), False]
 
-    def _text(self, value: object) -> Any:
-        is_path = isinstance(value, pathlib.PurePath)
-        pieces = self._context.texts.encode(str(value)) if is_path or type(value) is str else None
-        if pieces is None:
-            return self._gap(self._known.traits_of(value), SECRET)
+    def _text(self, value: object) -> list[object]:
+        """A word in the state of a library's object is one of its options."""
         self._count(64)
-        return ["path" if is_path else "text", pieces]
+        if isinstance(value, pathlib.PurePath):
+            return ["path", [str(value)]]
+        if type(value) is not str:
+            return self._sealed(value, "bytes") if type(value) is bytes else self._gap(self._known.traits_of(value))
+        may_be_name = self._is_key or (self._is_state or self._is_reduced) > self._is_data
+        is_plain = (may_be_name and sealing.is_name(value)) or sealing.is_plain(value)
+        return ["text", [value]] if is_plain else self._sealed(dumps(value).encode(), "json")
+
+    def _sealed(self, data: bytes, form: str) -> list[object]:
+        self._count(len(data))
+        if (sealed := self._context.sealer.seal(data)) is None:
+            return self._gap(self._known.traits_of(""), SECRET)
+        return ["sealed", self.add_bytes(sealed), form]
 
     def _tensor(self, tensor: torch.Tensor) -> Any:
         is_plain = type(tensor) in PLAIN_TENSORS and not (tensor.is_nested or tensor.is_quantized or tensor.is_meta)
@@ -293,7 +366,7 @@ class Encoder:
             return [*head, self.add_bytes(ctypes.string_at(tensor.data_ptr(), size))]
         # The commit views it through NumPy, after which the script could not resize its own storage.
         alias = torch.from_dlpack(tensor.detach().reshape(-1).view(torch.uint8))
-        return [*head, self._part(alias)]
+        return [*head, self._bulk(alias)]
 
     def _sequence(self, value: Any, traits: Traits) -> Any:
         items = self.items(list(traits.container.__iter__(value)))
@@ -313,16 +386,26 @@ class Encoder:
 
     def items(self, items: list[Any]) -> Any:
         """A list of trees, or a dict with the bytes of numbers."""
+        length = stamps.PIECE_ITEMS if items and type(items[0]) in _FLAT else _BLOCK_ITEMS
+        if (blocks := self._blocks) is not None and blocks.has_pieces and len(items) > length and not self._is_reduced:
+            pieces = list(self._pieces(blocks, items, length))
+            return {"pieces": [pieces, length, self.items(items[len(pieces) * length :])]}
         kinds = set(map(type, items))
         self._count(8 * len(items))
+        if len(items) > _BLOCK_ITEMS and kinds == {str}:
+            are_plain = all(map(sealing.is_name if self._is_key else sealing.is_plain, items))
+            return {"texts": ["texts", items] if are_plain else self._sealed(dumps(items).encode(), "json")}
         if len(items) >= _PACKED_MIN and kinds in ({float}, {int}):
             code = "d" if float in kinds else "q"
             with contextlib.suppress(OverflowError):
                 return {code: self.add_bytes(array.array(code, items).tobytes())}
-        return items if kinds <= SCALARS else [self.encode(item) for item in items]
+        was_data, self._is_data = self._is_data, self._is_data or self._is_reduced
+        trees = items if kinds <= SCALARS else [self.encode(item) for item in items]
+        self._is_data = was_data
+        return trees
 
     def _mapping(self, value: Any, traits: Traits) -> Any:
-        pairs = list((traits.of if traits.of is collections.OrderedDict else dict).items(value))
+        keys, items = map(list, stamps.items_of(value, dict))
         name = traits.of.__name__ if traits.of in MAPPINGS.values() else None
         if traits.of is collections.defaultdict and value.default_factory in FACTORIES.values():
             name = f"defaultdict {value.default_factory.__name__}"
@@ -330,11 +413,14 @@ class Encoder:
             self._needs.append(traits.name)
         if self._is_state:
             # A scheduler may list its methods, which the loading object has already.
-            pairs = [pair for pair in pairs if self._known.traits_of(pair[1]).kind is not Kind.CODE]
-            if all(type(key) is str for key, _ in pairs):
+            pairs = [pair for pair in zip(keys, items) if self._known.traits_of(pair[1]).kind is not Kind.CODE]
+            if all(type(key) is str for key in keys):
                 return ["names", {key: self.encode(item) for key, item in pairs}]
-        keys = self.items([key for key, _ in pairs])
-        return ["dict", keys, self.items([item for _, item in pairs]), name or "dict"]
+            keys, items = [key for key, _ in pairs], [item for _, item in pairs]
+        was_key, self._is_key = self._is_key, True
+        trees = self.items(keys)
+        self._is_key = was_key
+        return ["dict", trees, self.items(items), name or "dict"]
 
     def _object(self, value: object, traits: Traits) -> Any:
         name = self._name
@@ -351,7 +437,6 @@ class Encoder:
         return ["object", traits.name, attributes]
 
     def _state(self, value: Any, traits: Traits) -> Any:
-        self._context.texts.add_files(traits.files)
         is_optimizer = isinstance(value, torch.optim.Optimizer)
         try:
             with only_local():

@@ -16,14 +16,15 @@ import importlib.util
 import json
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from time import monotonic
 from types import ModuleType
 from typing import Any, NamedTuple
 
 import torch
 from torch import nn
+from torch.utils.hooks import RemovableHandle
 
 from evershard._local_state.snapshot import pack, unpack
-from evershard._local_state.table import Stored
 from evershard._local_state.team import Team
 from evershard._run.loaders import samples
 from evershard._run.loaders.generators import state_of
@@ -34,23 +35,29 @@ from evershard._run.loop.script_values import ScriptValues
 from evershard._run.stored.differences import Differences
 from evershard._run.stored.membership import Membership
 from evershard._run.stored.position import BEFORE, BROKEN, INSIDE, Place
-from evershard._run.values import constants, copies, marks, records, variables
+from evershard._run.values import constants, copies, marks, places, records, syntax, variables
 from evershard._run.values.aliases import Linker
-from evershard._run.values.blobs import Blobs, Log
+from evershard._run.values.blobs import Blobs
+from evershard._run.values.deferral import Deferral
 from evershard._run.values.encoding import SECRET, Context, Record
 from evershard._run.values.kinds import Kind, Known
+from evershard._run.values.late import Late, Moment, Unseen, with_late
 from evershard._run.values.records import Entry, Flag, Records
+from evershard._run.values.sealing import Sealer
 from evershard._run.values.search import Scope
 from evershard._run.values.slots import Epoch, Look, Phase, Slot
 from evershard._run.values.survivors import Survivors
-from evershard._run.values.texts import Texts
 from evershard._run.values.watching import Watcher, matcher_of
 from evershard._run.values.writing import Failure, Outcome, Writer
+from evershard._step.holder import Holder
 from evershard._torch.compat import imports
 from evershard._torch.grad import local_optimizers
+from evershard.job import step_of
 
 _LISTED_MAX = 12
 _UNSET = '["unset"]'
+#: A value that costs each step about this many nanoseconds gets a notice, at this tick.
+_NOTICED_COST, _NOTICED_TICK = 16 << 20, 20
 
 
 class Subject(NamedTuple):
@@ -71,6 +78,8 @@ class Subject(NamedTuple):
     has_copied_unloaded: bool
     #: Whether it has called the model, after which a restart copies trained layers.
     has_called: bool
+    #: The files and lines that were running at those uses.
+    lines: Collection[tuple[str, int]]
     harmless: Collection[str]
     differences: Differences
     say: Callable[[str], None]
@@ -82,6 +91,7 @@ class Values(ScriptValues):
     _watcher: Watcher
     _records: Records
     _writer: Writer
+    _late: Late
 
     def __init__(self, subject: Subject, progress: Progress):
         self._subject = subject
@@ -96,7 +106,7 @@ class Values(ScriptValues):
         self._committed: list[Entry] = []
         self._written: set[str] = set()
         #: What changes rarely. `_loaded` has that of the stored state, or is None if that has no values.
-        self._facts: dict[str, Any] = {"rank": member.rank, "ranks": member.size, "generators": {}}
+        self._facts: dict[str, Any] = {"rank": member.rank, "ranks": member.size, "generators": {}, "firsts": {}}
         self._loaded: dict[str, Any] | None = None
         self._facts_text = ""
         self._did_read_ahead = False
@@ -113,9 +123,15 @@ class Values(ScriptValues):
         self._may_raise = False
         self._cleanup = contextlib.ExitStack()
         self._sites: set[object] = set()
-        self._commits = 0
-        self._users: list[Stored | Log] = []
-        self._may_have_unused = False
+        self._ticks = 0
+        self._deferral = Deferral(subject.team)
+        #: Whether the last look was a complete one, for a tick between two epochs.
+        self._is_compared = False
+        self._unseen: Unseen | None = None
+        #: The paths that the script loads, and that had no file at the first loop.
+        self._outputs: list[Slot] = []
+        #: The script's hooks at the first loop, and the id that PyTorch's next hook had at the last count.
+        self._first_hooks = self._next_hook = 0
         #: What may outlive this start: the slots with their first stamps, and the generators with their first states.
         self._lasting: dict[Slot, object] = {}
         self._left: dict[int, tuple[object, object]] = {}
@@ -128,11 +144,13 @@ class Values(ScriptValues):
     def load_state_dict(self, state: dict[str, Any], is_same_stage: bool = True) -> None:
         facts = json.loads(state["facts"]) if state else {}
         if state and self._owns_blobs(facts):
-            self._blobs.adopt(json.loads(state["blobs"]))
-            self._may_have_unused = True
+            self._blobs.adopt_listing(state["blobs"])
         if state and is_same_stage:
             text, data, parts = state["entries"]
             self._committed = records.parse(text, data, [p.cpu() if torch.is_tensor(p) else p for p in parts])
+            if name := state.get("light"):
+                self._committed = with_late(self._committed, name, facts["rank"], self._subject.member, self._blobs)
+            self._deferral.is_eager = facts.get("is_eager", False)
             self._marks.load(state["marks"])
             self._did_read_ahead = state["reads_ahead"]
             self._loaded = facts
@@ -182,7 +200,7 @@ class Values(ScriptValues):
         self._epoch = place[:2]
         self._loop = None
         if self._progress.target is None:
-            self._mark(marks.EPOCH, place, Phase.OTHER)
+            self._mark(marks.EPOCH, place, Phase.OTHER, is_light=self._is_compared)
         elif self._marks.place_of(marks.EPOCH) == place and self._committed_later:
             with self._looking(Phase.OTHER):
                 self._write(self._marks.entries(marks.EPOCH, self._committed))
@@ -208,7 +226,7 @@ class Values(ScriptValues):
 
     def start_loop(self, loop: Loop, is_resumed: bool) -> None:
         if not is_resumed:
-            self._mark(marks.LOOP, loop.place, Phase.REPEATED)
+            self._mark(marks.LOOP, loop.place, Phase.REPEATED, is_light=True)
         elif self._marks.place_of(marks.LOOP) == loop.place and self._committed_later:
             with self._looking(Phase.REPEATED):
                 outcome = self._write(self._marks.entries(marks.LOOP, self._committed))
@@ -219,7 +237,7 @@ class Values(ScriptValues):
             pass
 
     def end_loop(self, loop: Loop) -> None:
-        self._mark(marks.AFTER_LOOP if loop.is_in_epoch else marks.AFTER_OUTER, loop.place, Phase.BODY)
+        self._mark(marks.AFTER_LOOP if loop.is_in_epoch else marks.AFTER_OUTER, loop.place, Phase.BODY, is_light=True)
 
     def put_back(self) -> None:
         at = self._progress.at
@@ -228,6 +246,8 @@ class Values(ScriptValues):
         if at.moment != BEFORE:
             # The batches' checksums show whether the data has returned to its place.
             entries = [one for one in entries if not (one.flags & Flag.READ and one.record.tree.startswith('["iter'))]
+        doubtful = (one for one in entries if one.flags & Flag.DOUBTFUL and self._writer.wants(one))
+        self._stop_for([Failure(one, records.UNSEEN) for one in doubtful])
         with self._looking(Phase.READING if is_inside else Phase.REPEATED, begins_loop=at.moment != BEFORE) as look:
             read = look.touched if is_inside else []
             outcome = self._write(
@@ -249,20 +269,34 @@ class Values(ScriptValues):
             self._state = self._capture(Phase.BODY)
 
     def before_commit(self) -> None:
-        if self._is_frozen:
-            return
-        is_in_loop = self._loop is not None and self._progress.at.moment != BEFORE
-        self._commits += is_in_loop
-        moment = self._progress.at.moment
-        self._may_raise = moment == INSIDE or (moment == BEFORE and not self._is_in_last_epoch)
-        self._state = self._capture(Phase.BODY if is_in_loop else Phase.OTHER)
-        self._may_raise = False
+        at, loop = self._progress.at, self._loop
+        resident = step_of(self._subject.member.join()).resident
+        is_step = loop is not None and at.moment == INSIDE and not self._is_frozen
+        is_last = loop is not None and self._deferral.has_deferred and loop.is_at_end
+        is_light = self._deferral.is_light(resident, not is_step or is_last or self._progress.has_call_at_commit())
+        began = monotonic()
+        self._unseen = None
+        self._deferral.is_in_tick = True
+        if not self._is_frozen:
+            self._ticks += is_step
+            self._may_raise = at.moment == INSIDE or (at.moment == BEFORE and not self._is_in_last_epoch)
+            self._records.defers = self._deferral.is_on
+            is_in_loop = loop is not None and at.moment != BEFORE
+            self._state = self._capture(Phase.BODY if is_in_loop else Phase.OTHER, is_light)
+            self._may_raise = False
+        self._is_compared = at.moment == BEFORE
+        if resident is not None and resident.unseen is not self._unseen:
+            # No other thread may commit the previous boundary from now on.
+            resident.begin_step()
+            resident.unseen = self._unseen
+        if isinstance(resident, Holder) and is_step and not is_light:
+            resident.spans.compare_seconds = (monotonic() - began) * self._deferral.is_on
 
     def after_commit(self) -> None:
+        self._deferral.is_in_tick = False
         if self._progress.at.moment != BROKEN and not self._is_frozen:
             self._state = None
-        if self._blobs.after_commit(self._used, self._may_have_unused):
-            self._may_have_unused = False
+        self._blobs.after_commit()
 
     def freeze(self, has_changed: bool) -> None:
         if not self._is_frozen and self._has_searched and (has_changed or self._state is None):
@@ -271,15 +305,17 @@ class Values(ScriptValues):
 
     def close(self) -> None:
         self._cleanup.close()
-        self._loop = self._state = None
+        self._loop = self._state = self._unseen = None
+        if self._has_searched:
+            self._context.known.digests.forget_before(sys.maxsize)
         for value, stamp in self._left.values():
             self._survivors.add(value, stamp)
         self._left = {}
 
     def before_hook(self) -> list[Entry]:
         """The values before a callback's hook, for `changes_since`."""
-        with self._looking(Phase.BODY, is_thorough=False) as look:
-            return self._records.entries(look, None, is_commit=False)
+        with self._looking(Phase.BODY, is_light=True) as look:
+            return list(self._records.entries(look, None).values())
 
     def changes_since(self, before: Sequence[Entry]) -> bytes:
         """The earlier entries of the small values that have changed."""
@@ -288,9 +324,8 @@ class Values(ScriptValues):
             new for new in self.before_hook() if new.place not in old or old[new.place].record[:2] != new.record[:2]
         ]
         earlier = [old.get(new.place, new._replace(record=Record(_UNSET)))._replace(links="") for new in changed]
-        return pack(
-            records.serialize([one for one in earlier if not one.record.parts and '"blob"' not in one.record.tree])
-        )
+        small = [one for one in earlier if not (one.record.parts or one.record.blobs or one.record is records.LATER)]
+        return pack(records.serialize(small))
 
     def preview(self, changes: bytes) -> None:
         """Shows a restart that has not arrived the values of its commit, as they were before those `changes`."""
@@ -313,11 +348,12 @@ class Values(ScriptValues):
     def _search(self, thread: int) -> None:
         subject = self._subject
         known = Known(variables.Script(is_caller=not subject.is_driven), subject.parts)
-        texts = Texts(lambda: [name for name, _ in (*subject.model.named_parameters(), *subject.model.named_buffers())])
-        context = self._context = Context(known, texts, subject.model, matcher_of(subject.harmless))
+        sealer = Sealer(subject.member.cluster)
+        context = self._context = Context(known, sealer, self._blobs, subject.model, matcher_of(subject.harmless))
         watcher = self._watcher = Watcher(context, thread)
-        self._records = Records(context, watcher.judge, self._blobs, self._refuse, subject.say)
-        self._writer = Writer(context, self._blobs, watcher.by_label)
+        self._records = Records(context, watcher.judge, self._refuse)
+        self._writer = Writer(context, watcher.judge, watcher.by_label)
+        self._late = Late(context, watcher, self._records, self._deferral, subject.member, self._differences)
         try:
             if "*" not in subject.harmless:
                 search = watcher.search(subject.scope(), subject.kept(), subject.functions, self._adopt)
@@ -326,9 +362,18 @@ class Values(ScriptValues):
                         is_outside = not (slot.owner.holder.is_in_data or slot.owner.holder.is_in_model)
                         slot.is_survivor = is_outside and self._survivors.has(value, slot.stamp)
                         self._lasting[slot] = slot.stamp
-                self._compare_start()
+                running = {(call.file, call.line) for call in known.script.calls(thread)}
+                if lines := [one for one in subject.lines if known.script.has_file(one[0]) and one not in running]:
+                    watcher.attach(Phase.OTHER)
+                    copies.keep_results(watcher, lines)
+                self._outputs = places.outputs(watcher)
+                self._first_hooks = variables.count_hooks(subject.model, known.script)
                 if subject.has_copied or subject.has_called:
                     self._keep_copies(copies.keep(subject.model, search.owners, subject.has_copied))
+                self._compare_start()
+                look = Look(context)
+                look.watched = dict(search.owners)
+                self._deferral.plan(look)
         finally:
             watcher.detach()
         if "*" not in subject.harmless:
@@ -344,8 +389,9 @@ class Values(ScriptValues):
     def _import_again(self, names: Sequence[str]) -> None:
         """The script's own modules that an earlier start has imported late. Its source must still name them."""
         for name in names:
-            package = name.rpartition(".")[0]
-            is_named = self._context.texts.is_plain(name) and (not package or package in sys.modules)
+            package, _, member = name.rpartition(".")
+            sources = map(syntax.text_of, filter(self._context.known.script.has_file, self._context.known.files))
+            is_named = any(member in text for text in sources) and (not package or package in sys.modules)
             spec = importlib.util.find_spec(name) if is_named else None
             if spec is not None and self._context.known.script.has_file(spec.origin or "<frozen>"):
                 self._add_module(importlib.import_module(name))
@@ -384,7 +430,18 @@ class Values(ScriptValues):
         unread = (loaded or {}).get("unreadable", [])
         if unread := [function for function in unread if not self._context.is_harmless(function)]:
             self._differences.stop("values", f"could not read {_variables_of(unread)}", _remedy_for_unread(unread))
-        if loaded is None or loaded["ranks"] != self._subject.member.size:
+        device = next((one.device.type for one in self._subject.model.parameters() if type(one) is nn.Parameter), "")
+        self._facts.update(source=self._watcher.source(), device=device)
+        if loaded is None:
+            return
+        self._writer.is_edited = loaded.get("source", self._facts["source"]) != self._facts["source"]
+        self._writer.has_moved = loaded.get("device", device) != device
+        self._facts["hooks"] = loaded.get("hooks", 0)
+        is_resized = loaded["ranks"] != self._subject.member.size
+        found = places.problems(self._committed, loaded.get("firsts", {}), self._watcher, self._writer, is_resized)
+        for cause, remedy in found:
+            self._differences.stop("values", cause, remedy)
+        if is_resized:
             return
         changing = {"{}.{}".format(*entry.names) for entry in self._committed}
         if labels := [
@@ -402,38 +459,49 @@ class Values(ScriptValues):
 
     @contextlib.contextmanager
     def _looking(
-        self, phase: Phase, is_thorough: bool | None = None, may_see_settings: bool = False, begins_loop: bool = False
+        self, phase: Phase, is_light: bool = False, may_see_settings: bool = False, begins_loop: bool = False
     ) -> Iterator[Look]:
         watcher = self._watcher
         watcher.attach(phase, begins_loop)
         try:
-            sees_settings = may_see_settings and (watcher.sites, begins_loop) not in self._sites
-            if sees_settings:
+            look = Look(self._context, phase, self._epoch)
+            look.is_light = is_light
+            look.sees_settings = may_see_settings and (watcher.sites, begins_loop) not in self._sites
+            if look.sees_settings:
                 self._sites.add((watcher.sites, begins_loop))
-            is_thorough = watcher.is_thorough_due(None) if is_thorough is None else is_thorough
-            look = self._look(phase, is_thorough, sees_settings)
+            self._look(look)
             if phase is Phase.REPEATED and self._progress.target is not None:
                 self._writer.set_again.update(look.touched)
             yield look
         finally:
             watcher.detach()
 
-    def _look(self, phase: Phase, is_thorough: bool, sees_settings: bool = False) -> Look:
-        look = self._watcher.look(phase, self._epoch, is_thorough, sees_settings)
+    def _look(self, look: Look) -> None:
+        self._is_compared = False
+        self._watcher.look(look)
         self._records.after_look(look)
-        return look
+        self._deferral.plan(look)
 
-    def _capture(self, phase: Phase | None) -> dict[str, Any]:
+    def _capture(self, phase: Phase | None, is_light: bool = False) -> dict[str, Any]:
         """Without a `phase`, the script has left its loops, and the state must still serve the last of them."""
         watcher = self._watcher
         loop = self._loop if phase is not Phase.OTHER else None
+        look = Look(self._context, phase or Phase.OTHER, self._epoch)
+        look.is_commit, look.is_light = True, is_light
+        look.is_chance = not is_light and self._deferral.may_commit and self._blobs.has_chance
+        for slot in self._outputs:
+            if not slot.is_changed and places.has_file(slot.first):
+                slot.is_changed = slot.owner.is_stale = True
         watcher.attach(phase)
         try:
-            look = self._look(phase or Phase.OTHER, watcher.is_thorough_due(self._commits if loop else None))
-            entries = self._records.entries(look, None if loop is None else loop.data, is_commit=True)
-            entries += self._records.last_entries(watcher.returned()) if phase is None else []
+            self._look(look)
+            found = self._records.entries(look, None if loop is None else loop.data)
+            entries = [*found.values(), *(self._records.last_entries(watcher.returned()) if phase is None else ())]
         finally:
             watcher.detach()
+        if look.is_chance:
+            self._context.known.digests.forget_before(look.stamper.visit)
+        self._note_facts(look, found, is_step=phase is Phase.BODY)
         if watcher.unreadable:
             unread = list(watcher.unreadable)
             self._set_fact("unreadable", unread)
@@ -443,19 +511,50 @@ class Values(ScriptValues):
             complain(f"cannot read {_variables_of(unread)}", _remedy_for_unread(unread))
         if self._lasting:
             self._note_lasting(look)
-        if self._records.blob_users != self._users:
-            self._users = self._records.blob_users
-            self._may_have_unused = True
-        heads = [user if isinstance(user, Stored) else user.blobs[-1] for user in self._users if _has_blobs(user)]
-        unused = self._blobs.unused(self._used) if self._may_have_unused else ()
-        listed = [*heads, *unused, *self._marks.blobs()]
+        self._blobs.note_used([self._marks.blobs, *(entry.record.blobs for entry in entries if entry.record.blobs)])
+        # Nothing removes a blob that no commit has named.
+        resident = step_of(self._subject.member.join()).resident
+        if self._blobs.send(look.is_chance) and isinstance(resident, Holder):
+            resident.spans.hurry()
+        # A value that no commit stores needs no comparison.
+        deferred = [pair for pair in look.watched.items() if is_light and pair[0].is_deferred]
+        deferred = [(slot, value) for slot, value in deferred if slot in found or not slot.is_changed]
+        name = f"{self._progress.token}/{self._ticks}" if deferred else ""
+        if deferred and loop is not None:
+            moment = Moment(name, loop, loop.last_index, () if self._subject.is_driven else watcher.sites)
+            self._unseen = Unseen(self._late, moment, found, deferred)
         return {
             "entries": records.serialize(entries),
             "marks": self._marks.packed,
             "facts": self._facts_text,
-            "blobs": json.dumps(listed) if listed else "[]",
+            "blobs": self._blobs.listing,
             "reads_ahead": loop is not None and loop.reads_ahead,
+            "light": name,
         }
+
+    def _note_facts(self, look: Look, found: Mapping[Slot, Entry], is_step: bool) -> None:
+        firsts = self._facts["firsts"]
+        if self._deferral.is_eager and "is_eager" not in self._facts:
+            self._set_fact("is_eager", True)
+        if new := [slot for slot, one in found.items() if one.flags & Flag.INITIAL.value and one.place not in firsts]:
+            self._set_fact("firsts", {**firsts, **{found[slot].place: places.first_of(slot) for slot in new}})
+        stored = self._facts.get("hooks", 0)
+        is_counted = is_step and (stored or self._next_hook != RemovableHandle.next_id)
+        if is_counted and not self._context.is_harmless("hooks"):
+            count = variables.count_hooks(self._subject.model, self._context.known.script) - self._first_hooks
+            if count < stored and not self._next_hook:
+                remedy = "register them before the first loop, or pass harmless=['hooks'] if they change no result"
+                self._differences.stop("values", "lacks hooks that an earlier step has registered on its model", remedy)
+            self._next_hook = RemovableHandle.next_id
+            if max(count, 0) != stored:
+                self._set_fact("hooks", max(count, 0))
+        for slot in look.watched if self._ticks == _NOTICED_TICK and is_step else ():
+            cost = slot.cost + (found[slot].record.weight if slot in found else 0)
+            if cost > _NOTICED_COST and not (slot.is_deferred and self._deferral.is_on):
+                self._subject.say(
+                    f"compares or stores {slot.title} in each step, which is slow: if it never changes, or no result "
+                    f"depends on it, pass harmless={json.dumps([slot.title])}"
+                )
 
     def _note_lasting(self, look: Look) -> None:
         for slot, value in look.changed:
@@ -464,21 +563,18 @@ class Values(ScriptValues):
                 if not (slot.is_rebound or slot.record.has_tensors):
                     self._left[id(value)] = (value, stamp)
 
-    def _mark(self, kind: str, place: Place, phase: Phase) -> None:
+    def _mark(self, kind: str, place: Place, phase: Phase, is_light: bool = False) -> None:
         if self._progress.target is not None or self._is_frozen:
             return
         data = None if self._loop is None or kind != marks.LOOP else self._loop.data
-        with self._looking(phase, is_thorough=False if kind == marks.LOOP else None) as look:
-            entries = self._records.entries(look, data, is_commit=False, is_loop_start=kind == marks.LOOP)
-        earlier = self._marks.blobs()
-        self._marks.put(kind, place, entries, [user for user in self._records.blob_users if isinstance(user, Stored)])
-        self._may_have_unused |= bool(earlier)
+        with self._looking(phase, is_light) as look:
+            self._marks.put(kind, place, self._records.entries(look, data, is_loop_start=kind == marks.LOOP).values())
 
     def _write(self, entries: Sequence[Entry], spared: Collection[Slot] = ()) -> Outcome:
         """Inside `_looking`. The written values stay changed, even those that equal their initial ones."""
         outcome = self._writer.write(entries, spared)
         self._written.update(one.entry.names[2] for one in outcome.written if one.is_new)
-        self._look(Phase.OTHER, is_thorough=False)
+        self._look(Look(self._context, Phase.OTHER, self._epoch))
         for one in outcome.written:
             if (slot := one.entries.slots.get(one.name)) is not None and slot.identity:
                 records.note_written(slot, one.entry.flags)
@@ -501,7 +597,7 @@ class Values(ScriptValues):
             self._differences.stop("values", cause, self._remedy(titles))
 
     def _refuse(self, slot: Slot, reason: str) -> None:
-        """Text gets only a notice, because a renewed access token is no reason to end a run."""
+        """Text on an older cluster gets only a notice, because a renewed access token is no reason to end a run."""
         self.lost += [slot.title] * (slot.title not in self.lost)
         cause = f"cannot keep {slot.title}, because {reason} ({self._watcher.judge.rules_of(slot).line})"
         if self._may_raise and reason != SECRET:
@@ -521,14 +617,6 @@ class Values(ScriptValues):
     def _owns_blobs(self, facts: Mapping[str, Any]) -> bool:
         """An independent worker that a resize has added starts with the state of the first."""
         return self._subject.team.size > 1 or facts.get("rank") == self._subject.member.rank
-
-    def _used(self) -> set[Stored]:
-        chains = ([user] if isinstance(user, Stored) else user.blobs for user in self._users)
-        return {blob for chain in chains for blob in chain} | self._marks.blobs()
-
-
-def _has_blobs(user: Stored | Log) -> bool:
-    return isinstance(user, Stored) or bool(user.blobs)
 
 
 def _variables_of(functions: Sequence[str]) -> str:

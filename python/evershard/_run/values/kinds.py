@@ -20,6 +20,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, Dataset, Sampler
 
+from evershard._local_state.written import Digests
 from evershard._run.values import variables
 from evershard._torch.compat import reductions
 
@@ -146,13 +147,14 @@ class Known:
         self._settled: set[int] = set()
         #: By address: the labels of the kept parameters and buffers.
         self.memory: dict[int, str] = {}
-        #: The address and size of storages that PyTorch has allocated.
-        self.allocated: set[tuple[int, int]] = set()
-        #: The addresses of the storages that the search has met, by their ``id()`` and size.
-        self.first_starts: dict[tuple[int, int], int] = {}
+        self.digests = Digests()
+        #: The files of all that the search has met.
+        self.files: set[str] = set()
+        #: Release 0.10.0 has stored a text as the label of a first value, and a key of a dict as it was or by position.
+        self.texts: dict[str, str] = {}
+        self.former_labels: dict[str, str] = {}
         #: The ids of the optimizers' parameters when the latest loop began.
         self.optimized: set[int] = set()
-        self.is_searching = True
         #: The script's classes that the search has met, by `Traits.name`.
         self.classes: dict[str, type] = {}
 
@@ -201,8 +203,15 @@ class Known:
 
     def find(self, label: str) -> object:
         """None if this start has no such object."""
-        get = self._by_label.get(label)
+        get = self._by_label.get(label) or self._by_label.get(self.present(label))
         return self.parts().get(label) if get is None else get()
+
+    def present(self, label: str) -> str:
+        """Today's form of a label of release 0.10.0. A dict precedes those inside it."""
+        for old, new in self.former_labels.items():
+            if label.startswith(old) and label[len(old) :][:1] in ("", ".", "[", "#"):
+                label = new + label[len(old) :]
+        return label
 
     def find_class(self, name: str) -> type | None:
         """It imports nothing."""

@@ -2,35 +2,35 @@
 
 from __future__ import annotations
 
+import contextlib
 import enum
 import json
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from evershard._local_state.table import Stored
 from evershard._run.loaders.checksums import checksum
 from evershard._run.values import aliases, stamps, variables
-from evershard._run.values.blobs import Blobs, Log
 from evershard._run.values.decoding import ABSENT
-from evershard._run.values.encoding import SECRET, Context, Encoder, Record, TooLarge, dumps
+from evershard._run.values.encoding import SECRET, WEIGHT_MAX, Blocks, Context, Encoder, Record, TooLarge, dumps
 from evershard._run.values.kinds import Kind
 from evershard._run.values.rules import Judge, began_empty
 from evershard._run.values.search import ids_of, tensors_in
 from evershard._run.values.slots import Look, Phase, Slot
 
-#: The weight above which a mark leaves a value out, and above which one moves to a blob once it stays the same.
+#: The weight above which a mark leaves a value out, and above which one becomes a blob once it stays the same.
 MARKED_MAX = 12 << 10
 _INLINE_MAX = 64 << 10
 #: A heavier dict in a dataset is a cache.
 _CACHE_MAX = 1 << 20
 #: A restart must load a heavier value again by itself, if the code before a loop has made it.
 _REBUILT_MAX = 16 << 20
-WEIGHT_MAX = 1 << 30
-_PATIENCE_MIN = 8
-_PATIENCE_MAX = 1024
-_DATA = (Kind.SCALAR, Kind.TEXT, Kind.TENSOR, Kind.ARRAY, Kind.CONTAINER, Kind.REDUCED)
+_TOO_LARGE = "it takes over 1 GiB"
+UNSEEN = "the loop changes it, and the last commit has fallen inside a batch"
+#: Stands for the record that the commit has.
+LATER = Record('["later"]')
+DATA = (Kind.SCALAR, Kind.TEXT, Kind.TENSOR, Kind.ARRAY, Kind.CONTAINER, Kind.REDUCED)
 
 
 class Flag(enum.IntFlag):
@@ -48,6 +48,8 @@ class Flag(enum.IntFlag):
     BUFFER = 256
     #: A restart continues if it cannot write it.
     OPTIONAL = 512
+    #: The script may have changed it since the tick.
+    DOUBTFUL = 1024
 
 
 class Entry(NamedTuple):
@@ -87,49 +89,40 @@ def parse(text: str, data: bytes, parts: list[Any]) -> list[Entry]:
     return entries
 
 
-class Records:
-    """`refuse` gets the slot of each value that a restart would lose, and the reason. `say` prints."""
+def with_later(entries: Sequence[Entry], committed: Sequence[Entry]) -> list[Entry]:
+    """Replaces each `LATER`."""
+    later = {entry.place: entry.record for entry in committed}
+    found = [entry for entry in entries if entry.record.tree != LATER.tree or entry.place in later]
+    return [entry._replace(record=later[entry.place]) if entry.record.tree == LATER.tree else entry for entry in found]
 
-    def __init__(
-        self,
-        context: Context,
-        judge: Judge,
-        blobs: Blobs,
-        refuse: Callable[[Slot, str], None],
-        say: Callable[[str], None],
-    ):
+
+class Records:
+    """`refuse` gets the slot of each value that a restart would lose, and the reason."""
+
+    def __init__(self, context: Context, judge: Judge, refuse: Callable[[Slot, str], None]):
         self._context = context
         self._judge = judge
-        self._blobs = blobs
         self._refuse = refuse
-        self._say = say
         #: The attributes that the script has deleted.
         self._deleted: dict[Slot, None] = {}
-        #: What the latest entries refer to.
-        self.blob_users: list[Stored | Log] = []
-        #: The ids of the objects that several of those entries share.
-        self._shared: set[int] = set()
-        self._is_commit = False
-        self._is_boundary = False
+        #: Whether a deferred value's blocks become blobs at once, because light ticks would have to carry them.
+        self.defers = False
+        self._is_boundary = self._is_loop_start = False
         self._data: object = None
 
     def after_look(self, look: Look) -> None:
         for slot in look.touched:
-            if slot.blob is not None:
-                has_paid = slot.quiet_commits > 16 * slot.patience
-                slot.patience = _PATIENCE_MIN if has_paid else min(2 * slot.patience, _PATIENCE_MAX)
-                slot.blob = None
-            slot.quiet_commits = 0
-            if slot.identity == id(ABSENT) and slot.first_traits is not None and slot.first_traits.kind in _DATA:
+            if slot.identity == id(ABSENT) and slot.first_traits is not None and slot.first_traits.kind in DATA:
                 self._deleted[slot] = None
 
-    def entries(self, look: Look, data: object, is_commit: bool, is_loop_start: bool = False) -> list[Entry]:
-        """`data` is that of the open loop, or None."""
-        self._is_commit = is_commit
+    def entries(
+        self, look: Look, data: object, is_loop_start: bool = False, others: Mapping[Slot, Entry] | None = None
+    ) -> dict[Slot, Entry]:
+        """`data` is that of the open loop, or None. The result also has the `others`, with new links."""
         self._is_boundary = data is None and look.phase is Phase.OTHER
+        self._is_loop_start = is_loop_start
         self._data = data
-        self.blob_users = []
-        found: list[tuple[Slot, Entry]] = []
+        found = dict(others or {})
         divided = set()
         for slot, value in look.changed:
             if value is ABSENT or self._judge.starts_again(slot):
@@ -138,28 +131,28 @@ class Records:
             elif (record := self._record(slot, value, look)) is None:
                 divided.add(slot.owner)
             else:
-                if is_loop_start and slot.is_read and record.weight > MARKED_MAX and slot.log is None:
-                    record = self._move_to_blob(slot, record, value, look)
-                found.append((slot, Entry(slot.prefix or _place_of(slot), self._flags(slot, record), record)))
-                if slot.blob is not None or slot.log is not None:
-                    self.blob_users.append(slot.blob or slot.log)  # type: ignore[arg-type]
+                found[slot] = Entry(slot.prefix or place_of(slot), self._flags(slot, record), record)
         self._data = None
-        entries = [entry for slot, entry in found if not (slot.owner in divided and slot.owner.holder.is_indivisible)]
+        for slot in [slot for slot in found if slot.owner in divided and slot.owner.holder.is_indivisible]:
+            del found[slot]
         for slot in self._deleted:
             if slot.identity == id(ABSENT):
-                entries.append(Entry(_place_of(slot), Flag.INITIAL.value, Record('["absent"]')))
-        objects = [entry.record.objects for entry in entries if entry.record.objects]
-        self._shared = aliases.shared_in(objects) if objects else set()
-        if not self._shared:
-            return entries
+                found[slot] = Entry(place_of(slot), Flag.INITIAL.value, Record('["absent"]'))
+        shared = aliases.shared_in([entry.record.objects for entry in found.values()])
         tokens: dict[int, int] = {}
-        return [one._replace(links=aliases.links_of(one.record.objects, self._shared, tokens)) for one in entries]
+        for slot, entry in found.items():
+            if not (others and slot in others) and self._is_lasting(slot, entry.record, look):
+                entry = found[slot] = entry._replace(record=self._move_to_blob(slot, entry.record, shared))
+            if shared or entry.links:
+                found[slot] = entry._replace(links=aliases.links_of(entry.record.objects, shared, tokens))
+        return found
 
     def last_entries(self, slots: Iterable[Slot | None]) -> list[Entry]:
         """Those of the last commit, for the variables of a function that has returned since."""
         found = [(slot, slot.record) for slot in slots if slot is not None and slot.record is not None]
-        self.blob_users += [user for slot, _ in found if (user := slot.blob or slot.log) is not None]
-        return [Entry(_place_of(slot), self._flags(slot, record), record) for slot, record in found]
+        live = self._context.blobs.live
+        found = [(slot, record) for slot, record in found if record.tree != LATER.tree and record.blobs <= live]
+        return [Entry(place_of(slot), self._flags(slot, record), record) for slot, record in found]
 
     def _flags(self, slot: Slot, record: Record) -> int:
         """The sum is written out, because operations on `Flag` are slow."""
@@ -169,35 +162,57 @@ class Records:
         flags += 8 * slot.is_setting + 16 * slot.is_rebuilt + 32 * slot.is_read + 64 * slot.is_changed_in_loop
         if slot.first_traits is None and slot.traits.kind is Kind.TENSOR:
             flags += 256 * slot.owner.holder.is_buffer(slot.name)
-        return int(flags + 512 * (not slot.rules.is_scripts and bool(record.gaps or record.needs)))
+        is_optional = not slot.rules.is_scripts and (record.gaps or record.needs) and _TOO_LARGE not in record.gaps
+        return int(flags + 512 * bool(is_optional))
 
     def _record(self, slot: Slot, value: Any, look: Look) -> Record | None:
         """None if a restart needs none."""
-        if self._is_commit:
-            slot.quiet_commits += 1
-        if slot.is_record_valid:
-            record = slot.record
-        else:
+        record = slot.record
+        slot.is_record_valid &= slot.blob is None or record is None or slot.blob in self._context.blobs.live
+        is_skipped = slot.is_watched and slot.is_deferred and not slot.is_record_valid
+        if is_skipped and not look.is_commit and not (self._is_loop_start and slot.is_read):
+            return LATER
+        if is_skipped and look.is_light and look.is_commit and not slot.is_assumed and record is not None:
+            return Record(dumps(["lost", UNSEEN]), blobs=record.blobs)
+        if not slot.is_record_valid:
+            slot.blob = None
             record = self._encode(slot, value, look)
             if record is not None and (record.gaps or record.needs):
                 record = self._judge_gaps(slot, record, value, look)
-            if record is not None and record.weight > _INLINE_MAX and slot.log is None and self._is_commit:
-                record = self._settle(slot, record, value, look)
-            slot.record = None if record is None or (record.parts and not slot.is_record_valid) else record
-        if (
-            self._is_commit
-            and record is not None
-            and record.gaps
-            and record.tree.startswith(('["lost"', '["iterator"'))
-        ):
+            slot.awaits_blob = record is not None and record.weight > 0
+            # Its parts are views of the script's memory.
+            is_lasting = record is None or slot.is_record_valid or not record.parts
+            slot.record = record and (record if is_lasting else LATER._replace(blobs=record.blobs))
+        elif record is not None and slot.is_watched and type(value) is list and len(value) > slot.length:
+            record = self._appended(slot, record, value, look)
+        if look.is_commit and record is not None and record.gaps and record.tree.startswith(('["lost"', '["iterator"')):
             self._report(slot, record)
         return record
+
+    def _appended(self, slot: Slot, head: Record, items: list[object], look: Look) -> Record | None:
+        """For a light tick. If a new item cannot simply be stored, the list gets a comparison after all."""
+        if look.is_commit:
+            encoder = Encoder(self._context, slot.path, WEIGHT_MAX, slot.must_create)
+            encoder.include(head)
+            with contextlib.suppress(TooLarge, *stamps.OF_READING):
+                tree = ["appended", json.loads(head.tree), slot.length, encoder.items(items[slot.length :])]
+                record = encoder.record(tree)._replace(weight=0, blobs=head.blobs)
+                if not record.gaps and record.needs == list(head.needs):
+                    return record
+        else:
+            return LATER
+        slot.is_assumed = slot.is_deferred = False
+        with variables.without_overrides():
+            slot.compare(items, look)
+        slot.is_record_valid = False
+        return self._record(slot, items, look)
 
     def _encode(self, slot: Slot, value: Any, look: Look) -> Record | None:
         kind = slot.traits.kind
         holder = slot.owner.holder
         is_computed = (slot.is_read and holder.is_in_data) or (kind is Kind.TENSOR and _is_result(value))
-        if is_computed and not slot.rules.is_scripts and kind is not Kind.GENERATOR:
+        is_count = slot.traits.of is int and slot.is_count
+        if is_computed and not slot.rules.is_scripts and kind is not Kind.GENERATOR and not is_count:
             # A library computes it again.
             return None
         if slot.first_traits is not None and slot.first_traits.name == "builtins:lazy_import" and kind is Kind.CODE:
@@ -219,10 +234,12 @@ class Records:
         is_cache = holder.is_in_data and slot.traits.container is dict
         limit = _CACHE_MAX if is_cache else _REBUILT_MAX if is_fresh else WEIGHT_MAX
         slot.is_record_valid = not slot.is_watched
+        has_pieces = slot.has_grown or slot.stamp.item_cost > slot.stamp.byte_cost
+        at_once = self.defers and slot.is_watched and slot.is_deferred and look.is_commit
+        blocks = Blocks(look.stamper, slot.blocks or {}, has_pieces, look.is_chance, at_once)
+        slot.blocks = blocks.found
         try:
-            if slot.log is not None:
-                return slot.log.record(value, lambda: Encoder(self._context, slot.path, limit), look.quick, self._blobs)
-            encoder = Encoder(self._context, slot.path, limit, slot.must_create)
+            encoder = Encoder(self._context, slot.path, limit, slot.must_create, blocks)
             # A parameter group belongs to its optimizer, also after the script has given it a name.
             may_be_group = slot.is_rebound and slot.traits.container is dict and dict.__contains__(value, "params")
             tree = encoder.encode(value, is_owner=slot.is_watched and not may_be_group)
@@ -245,8 +262,9 @@ class Records:
                 slot.is_record_valid = True
                 return None
             if is_fresh:
-                return self._freeze(slot, Record(dumps(["checked", checksum(value, reads_device=True)])), value, look)
-            return Record("", gaps=["it takes over 1 GiB"])
+                slot.is_record_valid = True
+                return Record(dumps(["checked", checksum(value, reads_device=True)]))
+            return Record("", gaps=[_TOO_LARGE])
         except stamps.OF_READING as error:
             return Record("", gaps=[f"reading it raises {type(error).__name__}"])
 
@@ -256,23 +274,18 @@ class Records:
             return None
         if (order := order_of(slot, items)) is None:
             return None
-        samples = slot.first_order[1]
-        places = np.argsort(order)
         with variables.without_overrides():
-            if any(look.quick.stamp(items[places[at]]) != stamp for at, stamp in samples.items()):
+            if look.stamper.stamp([items[at] for at in np.argsort(order).tolist()]) != slot.first_order[1]:
                 return None
-        if len(samples) < len(items) and (np.diff(order) == 1).all():
-            return None
-        record = Record('["order"]', order.astype("<i4").tobytes(), weight=4 * len(order))
-        is_large = record.weight > MARKED_MAX
-        return (self._move_to_blob if is_large else self._freeze)(slot, record, items, look)
+        slot.is_record_valid = True
+        return Record('["order"]', order.astype("<i4").tobytes(), weight=4 * len(order))
 
     def _judge_gaps(self, slot: Slot, record: Record, value: object, look: Look) -> Record | None:
         if slot.is_rebuilt and slot.rebuilt_gaps is None:
             slot.rebuilt_gaps = len(record.gaps)
         is_state = record.tree.startswith('["state"')
         can_fill = slot.is_rebuilt or not slot.is_rebound or (is_state and slot.first_traits is slot.traits)
-        allowed = (slot.rebuilt_gaps or 0) if slot.is_rebuilt and slot.log is None else 0
+        allowed = (slot.rebuilt_gaps or 0) if slot.is_rebuilt else 0
         if slot.traits.kind is Kind.REDUCED:
             # It is stored whole or not at all, and trying takes long.
             allowed *= not slot.is_modified
@@ -284,7 +297,8 @@ class Records:
             whole = self._encode(slot, value, look)
             return whole and (self._judge_gaps(slot, whole, value, look) if whole.gaps or whole.needs else whole)
         holder = slot.owner.holder
-        is_foreign = not slot.rules.is_scripts or holder.saves_itself or slot.name in slot.owner.temporaries
+        is_foreign = not (slot.rules.is_scripts or _TOO_LARGE in record.gaps)
+        is_foreign |= holder.saves_itself or slot.name in slot.owner.temporaries
         # The script cannot read a variable that it lacks, and it creates a cache again.
         is_new = holder.has_variables and slot.first_traits is None and not slot.was_rebuilt
         is_made_again = is_new or slot.traits.is_closable or (slot.rules.is_cache and began_empty(slot))
@@ -306,42 +320,27 @@ class Records:
         if record.tree.startswith('["lost"') or not is_returning:
             self._refuse(slot, record.gaps[-1])
 
-    def _settle(self, slot: Slot, record: Record, value: object, look: Look) -> Record:
-        """Moves a large value to a blob once two thorough stamps agree. Later ranks find the first one's blob."""
-        patience = slot.patience + 2 * (not self._blobs.is_first_rank)
-        slot.inline_commits += 1
-        if slot.quiet_commits == slot.patience // 2 and not slot.is_elusive:
-            with variables.without_overrides():
-                slot.deep_stamp = look.thorough.stamp(value)
-        elif slot.quiet_commits >= patience and slot.deep_stamp is not None:
-            with variables.without_overrides():
-                slot.is_elusive = look.thorough.stamp(value) != slot.deep_stamp
-            if not slot.is_elusive:
-                slot.inline_commits = 0
-                return self._move_to_blob(slot, record, value, look)
-            slot.deep_stamp = None
-        if record.weight > _REBUILT_MAX and slot.inline_commits == 2 * _PATIENCE_MAX // 100:
-            self._say(
-                f"stores {slot.title} with each step, which takes {record.weight >> 20} MiB: if no result depends on "
-                f"it, pass harmless={json.dumps([slot.title])}"
-            )
-        return record
+    def _is_lasting(self, slot: Slot, record: Record, look: Look) -> bool:
+        """Whether its new record becomes a blob."""
+        if not record.weight:
+            return False
+        if self._is_loop_start or not look.is_commit:
+            return self._is_loop_start and slot.is_read and record.weight > MARKED_MAX
+        if slot.is_watched and slot.is_assumed and self.defers:
+            return True
+        is_quiet = not (slot.is_watched and slot.is_hot) and slot not in look.touched
+        return is_quiet and look.is_chance and record.weight > _INLINE_MAX
 
-    def _move_to_blob(self, slot: Slot, record: Record, value: object, look: Look) -> Record:
-        slot.blob = self._blobs.put(record.packed())
-        reference = Record(dumps(["blob", list(slot.blob)]), needs=record.needs, has_tensors=record.has_tensors)
+    def _move_to_blob(self, slot: Slot, record: Record, shared: set[int]) -> Record:
+        """Later commits reuse the result until a stamp differs."""
+        slot.blob = self._context.blobs.put(record.packed())
         # An id that no commit confirms could pass to another object.
-        objects = {key: found for key, found in record.objects.items() if key in self._shared or key == id(value)}
-        return self._freeze(slot, reference._replace(objects=objects), value, look)
-
-    @staticmethod
-    def _freeze(slot: Slot, record: Record, value: object, look: Look) -> Record:
-        """Makes later commits reuse the record until a stamp differs."""
-        with variables.without_overrides():
-            slot.deep_stamp = look.thorough.stamp(value)
-        slot.record = record
+        objects = {number: one for number, one in record.objects.items() if one in shared or one == slot.identity}
+        reference = Record(dumps(["blob", slot.blob]), needs=record.needs, has_tensors=record.has_tensors)
+        slot.record = reference._replace(objects=objects, numbered=record.numbered, blobs=record.blobs | {slot.blob})
         slot.is_record_valid = True
-        return record
+        slot.awaits_blob = False
+        return slot.record
 
 
 def note_written(slot: Slot, flags: int) -> None:
@@ -367,7 +366,7 @@ def order_of(slot: Slot, items: list[object]) -> np.ndarray | None:
     return order if np.array_equal(first[by_first], now[by_now]) else None
 
 
-def _place_of(slot: Slot) -> str:
+def place_of(slot: Slot) -> str:
     slot.prefix = dumps([slot.owner.holder.label, slot.alias or slot.name, slot.title])
     return slot.prefix
 

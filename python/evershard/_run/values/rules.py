@@ -23,7 +23,7 @@ class Rules(NamedTuple):
 
     #: It follows from a clock, or from a handle of the process.
     is_timer: bool
-    #: As a flag, it may follow from one, and ends the training.
+    #: As a flag, it may follow from one and ends the training, or it says that a hook is installed.
     is_limit: bool
     is_set_outside: bool
     #: The block that tests it assigns it.
@@ -32,15 +32,18 @@ class Rules(NamedTuple):
     is_cache: bool
     #: False for an attribute that only a library assigns.
     is_scripts: bool
+    #: The script cannot give the variable another object, adds to it and sums it over the ranks, or loads its file.
+    is_constant: bool
+    is_summed: bool
+    is_loaded: bool
     #: The file and line of its last assignment, or else the files that may change it.
     line: str
 
 
 class Judge:
-    """Applies the rules to the slots of one start. `all_files` has those that the search has met."""
+    """Applies the rules to the slots of one start."""
 
-    def __init__(self, known: Known, all_files: Collection[str]):
-        self._all_files = all_files
+    def __init__(self, known: Known):
         self._known = known
         #: Those of the script's functions that have run its loops.
         self.files: set[str] = set()
@@ -113,16 +116,19 @@ class Judge:
         definer = None if holder.traits is None else variables.definer_of(holder.traits.of, name)
         is_property = definer is not None and isinstance(variables.members_of(definer)[name], functools.cached_property)
         handlers = variables.signal_handlers()
-        own = filter(self._known.script.has_file, self._all_files)
-        program = map(self._syntax, sorted(paths.union(own, (path for path, _ in handlers))))
-        origins = syntax.origins_of(tuple(program), frozenset(function for _, function in handlers))
+        own = filter(self._known.script.has_file, self._known.files)
+        program = tuple(map(self._syntax, sorted(paths.union(own, (path for path, _ in handlers)))))
+        origins = syntax.origins_of(program, frozenset(function for _, function in handlers))
         return Rules(
             is_timer=origins.is_timer(keys),
-            is_limit=origins.may_be_limit(keys),
+            is_limit=origins.may_be_limit(keys) or not keys.isdisjoint(origins.installing),
             is_set_outside=not keys.isdisjoint(origins.set_outside),
             is_guard=any_has([file.guards for file in files]),
             is_cache=is_unread or is_property or any_has([file.lazy for file in files]),
             is_scripts=not is_attribute or is_assigned or (holder.is_own and not has_source),
+            is_constant=holder.has_variables and origins.is_constant((holder.scopes[0], name)),
+            is_summed=not keys.isdisjoint(origins.summed),
+            is_loaded=any_has([file.loaded for file in program]),
             line=lines[-1] if lines else " or ".join(sorted(paths)),
         )
 

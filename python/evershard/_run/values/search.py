@@ -10,6 +10,7 @@ from __future__ import annotations
 import collections
 import enum
 import functools
+import hashlib
 import random
 import sys
 import weakref
@@ -23,11 +24,11 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from evershard._run.loaders.kept_iterator import KeptIterator
-from evershard._run.values import holders, variables
+from evershard._run.values import holders, sealing, variables
 from evershard._run.values.holders import Holder
 from evershard._run.values.kinds import OWNED, PLAIN_TENSORS, SCALARS, Kind, Traits
 from evershard._run.values.slots import ENTRIES_MAX, Entries, Look, Slot
-from evershard._torch.compat import libraries
+from evershard._torch.compat import libraries, memory
 
 _DEPTH_MAX = 8
 _CLAIM_DEPTH_MAX = 4
@@ -35,9 +36,8 @@ _CLAIM_DEPTH_MAX = 4
 _OBJECTS_MAX = 2000
 #: The objects in a longer container are parts of that value, and no holders.
 _ITEMS_MAX = 64
-#: It recognizes another order of a list up to this length, by the ids of its items and the stamps of some.
+#: It recognizes another order of a list up to this length, by the ids of its items.
 _ORDER_MAX = 1 << 21
-_ORDER_SAMPLES = 16
 _TENSORS_MAX = 2048
 _GLOBAL_GENERATORS = (torch.default_generator, *(getattr(one, "__self__", 0) for one in (random.seed, np.random.rand)))
 _LOADER_PARTS = ("dataset", "sampler", "batch_sampler", "collate_fn", "generator", "base_dataloader")
@@ -84,7 +84,6 @@ class Search:
     def __init__(self, look: Look, scope: Scope, adopt: Callable[[str, object, bool], bool]):
         self._look = look
         self._known = look.context.known
-        self._texts = look.context.texts
         self._scope = scope
         self._adopt = adopt
         #: All but the dicts, which their slots follow.
@@ -145,7 +144,6 @@ class Search:
             self._note_order(slot, value)
             if slot.traits.kind is Kind.CONTAINER and (tensors := tensors_in(value)):
                 slot.first_tensors = list(map(weakref.ref, tensors))
-        self._known.is_searching = False
 
     def _work(self) -> None:
         while self._queue:
@@ -157,7 +155,7 @@ class Search:
     def _add(self, entries: Entries, depth: int, is_listed: bool = True) -> None:
         self.entries += [entries] * is_listed
         self.by_label.setdefault(entries.holder.label, entries)
-        self._texts.add_files(entries.holder.files)
+        self._known.files.update(entries.holder.files)
         self._queue.append((entries, depth))
 
     def _fill(self, entries: Entries, depth: int) -> None:
@@ -168,9 +166,10 @@ class Search:
             entries.slots[name] = None
             if entries.follows(name, self._look.context):
                 slot = entries.slots[name] = Slot(entries, name, value, self._known.traits_of(value))
-                if is_dict and (len(name) > 24 or not self._texts.is_plain(name)):
-                    slot.alias = f"#{at}"
-                    self._texts.add_initial(f"{holder.label}#{at}", name)
+                if is_dict:
+                    slot.alias = None if sealing.is_name(name) else _alias_of(name)
+                    self._known.texts[f"{holder.label}#{at}"] = name
+                    self._note_former(f"{holder.label}.", [name, f"#{at}"], slot.alias or name)
             elif type(name) is str and self._look.context.is_harmless(holder.path + holder.step_to(name)):
                 self._claim(value, None if is_dict else f"{holder.label}.{name}", 0)
         for slot in filter(None, entries.slots.values()):
@@ -181,7 +180,7 @@ class Search:
         if type(value) in SCALARS:
             return
         if type(value) is str:
-            self._texts.add_initial(way.label, value)
+            self._known.texts[way.label] = value
             return
         traits = self._known.traits_of(value)
         kind = traits.kind
@@ -226,8 +225,14 @@ class Search:
         if length <= _ITEMS_MAX and way.depth <= _DEPTH_MAX and traits.container not in (set, frozenset):
             items = enumerate(traits.container.__iter__(value)) if pairs is None else pairs.items()
             for at, (key, item) in enumerate(list(items)):
-                is_named = type(key) is int or (type(key) is str and len(key) <= 24 and self._texts.is_plain(key))
-                self._visit(item, way.inside(f"[{key!r}]" if is_named else f"[#{at}]"))
+                step = f"[{key!r}]" if type(key) in (int, str) else f"[#{at}]"
+                if type(key) is str:
+                    former, step = [step, f"[#{at}]"], step if sealing.is_name(key) else f"[{_alias_of(key)}]"
+                    self._note_former(way.label, former, step)
+                self._visit(item, way.inside(step))
+
+    def _note_former(self, parent: str, former: Sequence[str], present: str) -> None:
+        self._known.former_labels.update({parent + step: parent + present for step in former if step != present})
 
     def _enter(self, value: Any, way: _Way, traits: Traits) -> None:
         parent = way.parent
@@ -419,8 +424,7 @@ class Search:
     def _note_order(self, slot: Slot, items: Any) -> None:
         """A list of numbers is stored as it is."""
         if type(items) is list and 1 < len(items) <= _ORDER_MAX and type(items[0]) not in SCALARS:
-            positions = range(0, len(items), (len(items) - 1) // _ORDER_SAMPLES + 1)
-            slot.first_order = (ids_of(items), {at: self._look.quick.stamp(items[at]) for at in positions})
+            slot.first_order = (ids_of(items), slot.stamp)
 
 
 def tensors_in(container: Any, depth: int = 0) -> list[object] | None:
@@ -437,7 +441,11 @@ def tensors_in(container: Any, depth: int = 0) -> list[object] | None:
 
 
 def ids_of(items: list[object]) -> np.ndarray:
-    return np.fromiter(map(id, items), np.int64, len(items))
+    return np.frombuffer(memory.addresses_in(tuple(items)), np.int64)
+
+
+def _alias_of(key: str) -> str:
+    return "#x" + hashlib.blake2b(ascii(key).encode(), digest_size=6).hexdigest()
 
 
 def _claimed_parts(value: Any, traits: Traits) -> Iterable[object]:

@@ -8,17 +8,16 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from evershard._local_state.table import Stored
-from evershard._run.values.blobs import Log
+from evershard._run.values import sealing
+from evershard._run.values.blobs import Block
 from evershard._run.values.decoding import ABSENT
 from evershard._run.values.encoding import Context, Record
 from evershard._run.values.holders import Holder, entries_of
 from evershard._run.values.kinds import OWNED, SCALARS, Kind, Traits
-from evershard._run.values.stamps import Stamper
+from evershard._run.values.stamps import Stamp, Stamper
 
 #: A dict with more entries is one value.
 ENTRIES_MAX = 256
-#: A list that grows beyond this length becomes a `Log`.
-_LOG_MIN = 32
 #: These can change in place.
 _MUTABLE = (*OWNED, Kind.MODULE)
 #: The outermost loop and the epoch, or None between two outermost loops.
@@ -41,22 +40,25 @@ class Phase(enum.Enum):
 class Look:
     """One pass over all slots."""
 
-    def __init__(self, context: Context, quick: Stamper, thorough: Stamper, phase: Phase, epoch: Epoch):
+    def __init__(self, context: Context, phase: Phase = Phase.OTHER, epoch: Epoch = None):
         self.context = context
-        self.quick = quick
-        self.thorough = thorough
+        self.stamper = Stamper(context.known)
         self.phase = phase
         self.epoch = epoch
-        self.is_thorough = False
+        #: Whether a tick stores its values, and whether their blocks get a chance to become blobs.
+        self.is_commit = self.is_chance = False
+        #: Whether it leaves out the deferred values. See deferral.py.
+        self.is_light = False
         #: Whether the preceding code has run for the first time, and a restart would run it with the same values.
         self.sees_settings = False
         #: The slots that differ from the first loop's start, with their values, and those changed since the last look.
         self.changed: list[tuple[Slot, Any]] = []
         self.touched: list[Slot] = []
+        self.watched: dict[Slot, object] = {}
 
 
 class Slot:
-    """One name of a holder. It keeps no value alive, except a number or a text."""
+    """One name of a holder. It keeps no value alive, except numbers and texts."""
 
     is_changed = False
     #: Whether it no longer has its first object, and whether it no longer has that of the loop's start.
@@ -69,8 +71,16 @@ class Slot:
     #: Whether reading the data changes it, and whether the latest loop's body has.
     is_read = False
     is_changed_in_loop = False
-    #: Whether it changes in a way that a quick stamp misses.
-    is_elusive = False
+    #: Whether the loop's body had changed it at its latest stamp there, and whether that had only appended items.
+    is_hot = has_grown = False
+    #: Whether a commit has stored it without a new stamp.
+    is_presumed = False
+    #: Whether light looks leave it out, and whether they assume that it has at most grown.
+    is_deferred = is_assumed = False
+    #: Whether it is an integer to which each read of the data adds at most 1.
+    is_count = True
+    #: Whether the script has made its first value from the model, and whether that is the path of a file to come.
+    is_from_model = is_output = False
     #: Whether repeated code has made its object, when, and with how many gaps.
     is_rebuilt = False
     was_rebuilt = False
@@ -83,14 +93,10 @@ class Slot:
     #: The name in a stored state, if `name` could be a secret.
     alias: str | None = None
     entries: Entries | None = None
-    stamp: object = None
-    #: The thorough stamp, while no commit encodes the value.
-    deep_stamp: object = None
+    stamp = Stamp(b"", [], 0, 0)
+    #: That of a list at its stamp.
     length = 0
-    log: Log | None = None
-    #: Whether it grows, unless it has once changed in another way.
-    may_log = True
-    #: For a list: the ids of its first items, and stamps of some of them by position.
+    #: For a list: the ids of its first items, and its first stamp.
     first_order: Any = None
     #: Its tensor or array, whose id a view of other memory may reuse. For a container: its first ones, if they are few.
     reference: weakref.ref[Any] | None = None
@@ -98,11 +104,10 @@ class Slot:
     #: The rest belongs to records.py.
     record: Record | None = None
     is_record_valid = False
+    awaits_blob = False
     must_create = False
     blob: Stored | None = None
-    quiet_commits = 0
-    inline_commits = 0
-    patience = 8
+    blocks: dict[object, Block] | None = None
     rules: Any = None
     prefix = ""
     is_of_process = False
@@ -117,6 +122,7 @@ class Slot:
         self.first_traits: Traits | None = None if value is ABSENT else traits
         #: Holding a number keeps its id from being reused.
         self.held = value if traits.kind in (Kind.SCALAR, Kind.TEXT) else ABSENT
+        self.first = self.held
 
     @property
     def path(self) -> str:
@@ -126,6 +132,10 @@ class Slot:
     @property
     def title(self) -> str:
         return self.owner.holder.title or self.path
+
+    @property
+    def cost(self) -> int:
+        return self.stamp.item_cost + self.stamp.byte_cost
 
     def first_value(self) -> Any:
         """None if it has another one by now."""
@@ -137,9 +147,8 @@ class Slot:
         self.is_watched = True
         if self.traits.kind is Kind.TENSOR or self.traits.kind is Kind.ARRAY:
             self.reference = weakref.ref(value)
-        self.stamp = look.quick.stamp(value)
-        self.deep_stamp = None if self.is_changed else look.thorough.stamp(value)
-        self.length = len(value) if type(value) is list else 0
+        if not self._presumes(look):
+            self.compare(value, look)
 
     def check(self, value: Any, look: Look) -> None:
         is_other = self.reference is not None and self.reference() is not value
@@ -152,6 +161,8 @@ class Slot:
                 self.watch(value, look)
         elif self.is_watched:
             self._check_contents(value, look)
+        if self.is_watched:
+            look.watched[self] = value
         if self.is_changed:
             look.changed.append((self, value))
 
@@ -167,49 +178,47 @@ class Slot:
         """Its variable is a temporary at this point."""
         self.identity = 0
         self.is_rebound = True
-        self.entries = self.record = self.log = self.blob = self.reference = None
-        self.is_record_valid = False
+        self.entries = self.record = self.blocks = self.reference = None
+        self.is_record_valid = self.is_watched = False
 
     def _check_contents(self, value: Any, look: Look) -> None:
-        if self.log is not None:
-            self._check_log(value, look)
-            return
-        stamp = look.quick.stamp(value)
-        if stamp != self.stamp:
-            self.stamp = stamp
-            self._note_growth(value)
-        elif self.deep_stamp is None or not look.is_thorough or look.thorough.stamp(value) == self.deep_stamp:
-            return
-        else:
-            self.is_elusive |= look.phase in (Phase.BODY, Phase.READING)
-        self.is_modified |= look.phase is not Phase.REPEATED
-        self._note_change(look)
+        if self.is_assumed and look.is_light:
+            growth = len(value) - self.length if type(value) is list else 0
+            can_append = self.has_grown and self.is_record_valid and self.blob is not None
+            if not (look.is_commit and (self.awaits_blob or growth < 0 or (growth and not can_append))):
+                return
+        if not self._presumes(look) and self.compare(value, look):
+            self.is_modified |= look.phase is not Phase.REPEATED
+            self._note_change(look)
 
-    def _check_log(self, value: list[object], look: Look) -> None:
-        assert self.log is not None
-        if not self.log.continues(value, look.quick):
-            # A list may be cleared for each epoch.
-            self.may_log = len(value) < self.length
-            self.log = None
-        elif look.is_thorough and not self.log.is_intact(value, look.thorough):
-            self.may_log = False
-            self.is_elusive = True
-            self.log = None
-        elif len(value) == self.length:
-            return
-        self.length = len(value)
-        self.is_modified = True
-        self._note_change(look)
+    def _presumes(self, look: Look) -> bool:
+        """A value that the last steps have changed is stored again, so it needs a stamp only now and then."""
+        is_stored = look.is_commit and look.phase is Phase.BODY and not (look.is_chance or self.is_record_valid)
+        is_expected = self.is_hot and self.is_changed_in_loop and not self.is_assumed
+        presumes = is_expected and (is_stored or (self.is_deferred and look.is_light))
+        self.is_presumed |= presumes
+        return presumes
 
-    def _note_growth(self, value: Any) -> None:
-        if type(value) is list:
-            if self.may_log and len(value) > max(self.length, _LOG_MIN):
-                self.log = Log()
-            self.length = len(value)
+    def compare(self, value: Any, look: Look) -> bool:
+        """Renews the stamp. Returns whether it differs."""
+        stamp = look.stamper.stamp(value)
+        differs = stamp != self.stamp
+        if look.phase is Phase.BODY:
+            is_longer = type(value) is list and len(value) > self.length
+            self.has_grown &= not differs
+            self.has_grown |= is_longer and look.stamper.stamp(value[: self.length]) == self.stamp
+            self.is_hot = differs
+        self.is_record_valid &= not self.is_presumed
+        self.is_presumed = False
+        self.stamp = stamp
+        self.length = len(value) if type(value) is list else 0
+        return differs
 
     def _rebind(self, value: Any, look: Look) -> None:
         traits = self.traits if type(value) is self.traits.of else look.context.known.traits_of(value)
         held = self.held
+        if look.phase is Phase.READING or look.phase is Phase.BODY:
+            self.is_count &= type(value) is type(held) is int and 0 <= value - held <= 1
         is_flat = traits.kind is Kind.SCALAR or traits.kind is Kind.TEXT
         is_equal = is_flat and traits is self.traits and held is not ABSENT and _are_equal(held, value)
         self.identity = id(value)
@@ -219,26 +228,20 @@ class Slot:
             return
         was_changed = self.is_changed
         self.is_rebound = self.is_new_in_loop = True
-        self.is_watched = self.is_modified = self.must_create = False
+        self.is_watched = self.is_modified = self.must_create = self.is_assumed = False
         self.is_rebuilt = look.phase is Phase.REPEATED
         self.was_rebuilt |= self.is_rebuilt
         self.rebuilt_in = look.epoch
         self.entries = self.first_order = self.first_tensors = self.reference = self.rebuilt_gaps = None
-        # A metric may replace its list by a longer one in each step.
-        if self.log is not None and not (type(value) is list and self.log.continues(value, look.quick)):
-            self.log = None
         self._note_change(look)
         if is_flat:
-            self.is_setting = look.sees_settings and not was_changed and _looks_chosen(value)
+            self.is_setting = look.sees_settings and not was_changed and looks_chosen(value)
         elif (traits.kind in _MUTABLE or traits.is_own) and look.context.known.label_of(value) is None:
-            if look.phase is Phase.BODY and self.log is None:
-                self._note_growth(value)
             self.watch(value, look)
 
     def _note_change(self, look: Look) -> None:
-        self.is_changed = True
+        self.is_changed = self.awaits_blob = True
         self.is_setting = self.is_record_valid = False
-        self.deep_stamp = None
         if look.phase is Phase.BODY:
             self.is_changed_in_loop = True
         elif look.phase is Phase.READING:
@@ -305,10 +308,9 @@ class Entries:
         names = list(values)
         if names != self._names:
             known = list(self.slots)
-            texts = look.context.texts
             if len(names) > ENTRIES_MAX or not all(type(name) is str for name in names) or names[: len(known)] != known:
                 return False
-            if not all(texts.encode(name) == [name] for name in names[len(known) :]):
+            if not all(map(sealing.is_name, names[len(known) :])):
                 return False
         self.refresh(values, look)
         return True
@@ -343,6 +345,6 @@ def _are_equal(old: Any, new: Any) -> bool:
     return old is new or ((type(new) in SCALARS or type(new) is str) and old == new)
 
 
-def _looks_chosen(value: object) -> bool:
+def looks_chosen(value: object) -> bool:
     """A number with many digits is a measurement, which a restart may not repeat."""
     return type(value) is not float or float(f"{value:.8g}") == value

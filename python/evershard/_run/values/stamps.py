@@ -1,21 +1,29 @@
-"""Small stand-ins for a script's values, which differ if the values have changed in place.
+"""Stand-ins for a script's values, which differ if any part of a value has changed. They are never stored.
 
-A stamp keeps no tensor or container alive, and making one runs none of the script's code. A quick stamp suits each
-commit. A thorough one reads more of a large value, and waits for the device.
+The standard pickler walks the built-in containers, because it is ten times as fast as Python code, and its bytes are
+hashed. Nothing loads them. It gets a stand-in for any other object, so a stamp runs none of the script's code.
 """
 
 from __future__ import annotations
 
 import collections
 import ctypes
+import dataclasses
+import hashlib
 import itertools
+import operator
+import pickle
+import weakref
 import zlib
+from collections.abc import Collection, Iterable, Sequence
 from types import GeneratorType
-from typing import Any
 
 import numpy as np
 import torch
 
+from evershard._local_state import pages
+from evershard._local_state.frozen import checksums
+from evershard._local_state.written import Allocation
 from evershard._run.loaders.checksums import checksum
 from evershard._run.loaders.generators import state_of
 from evershard._run.values import variables
@@ -26,190 +34,218 @@ from evershard._torch.compat import memory, private, reductions
 OF_READING = (ArithmeticError, AttributeError, LookupError, ReferenceError, RuntimeError, TypeError, ValueError)
 #: Iterators whose position is a number, so that a restart can advance them.
 COUNTED: tuple[type, ...] = (itertools.count, type(iter([])), type(iter(())), type(iter(range(0))))
-_FLAT = SCALARS | {str}
+#: So many numbers fill a row of the state table.
+PIECE_ITEMS = 1500
 _DEPTH_MAX = 5
-#: For a quick stamp and a thorough one: the most numbers of one container, other items of it, and bytes of one array.
-_NUMBERS_MAX = (256, 1 << 17)
-_ITEMS_MAX = (8, 512)
-_BYTES_MAX = (4096, 64 << 20)
-_SPANS_MAX = 1 << 16
-_SAMPLED_ELEMENTS = 1024
+#: About the nanoseconds for an object, a number or text in a piece, a pickled byte, and a wait for a device.
+_OBJECT_COST, _ITEM_COST, _PICKLED_COST, _DEVICE_COST = 10_000, 30, 20, 1_000_000
+_SMALL_BYTES = 4096
+_visits = itertools.count()
+
+
+@dataclasses.dataclass(eq=False)
+class _Piece:
+    """Items that cannot change. While it holds them, no other item can have one of their addresses."""
+
+    items: tuple[object, ...]
+
+
+_pieces: weakref.WeakValueDictionary[bytes, _Piece] = weakref.WeakValueDictionary()
+
+
+@dataclasses.dataclass(frozen=True)
+class Stamp:
+    digest: bytes
+    #: The objects whose ids the digest has, as far as they are small. It keeps no tensor or container alive.
+    held: list[object] = dataclasses.field(compare=False)
+    #: About the nanoseconds that its objects have taken, and the memory of its tensors and arrays.
+    item_cost: int = dataclasses.field(compare=False)
+    byte_cost: int = dataclasses.field(compare=False)
 
 
 class Stamper:
-    """Makes either quick or thorough stamps. Use it inside `variables.without_overrides`."""
+    """Serves one pass over the values, inside `variables.without_overrides`."""
 
-    def __init__(self, known: Known, is_thorough: bool):
+    def __init__(self, known: Known):
         self._known = known
-        self._is_thorough = is_thorough
-        self._numbers_max = _NUMBERS_MAX[is_thorough]
-        self._items_max = _ITEMS_MAX[is_thorough]
-        self._bytes_max = _BYTES_MAX[is_thorough]
+        self.visit = next(_visits)
 
-    def stamp(self, value: object) -> object:
+    def stamp(self, value: object) -> Stamp:
+        return _Walk(self._known, self.visit).stamp(value)
+
+    def key_of(self, items: tuple[object, ...]) -> object:
+        """Equal only for the same objects with the same contents."""
+        return _piece_of(items, self._known) or (self.stamp(items), memory.addresses_in(items))
+
+
+class _Hashing:
+    """The file to which a pickler writes."""
+
+    def __init__(self) -> None:
+        self.hash = hashlib.blake2b(digest_size=16)
+        self.size = 0
+
+    def write(self, data: bytes) -> None:
+        self.hash.update(data)
+        self.size += len(data)
+
+
+class _Walk(pickle.Pickler):
+    """Makes one stamp."""
+
+    def __init__(self, known: Known, visit: int):
+        self._file = _Hashing()
+        super().__init__(self._file, pickle.HIGHEST_PROTOCOL)
+        self._known = known
+        self._visit = visit
+        self._held: list[object] = []
+        self._on_devices: list[torch.Tensor] = []
+        self._item_cost = self._byte_cost = 0
+
+    def stamp(self, value: object) -> Stamp:
         try:
-            return self._stamp(value, 0, self._items_max)
+            self.dump(self._contents_of(value))
+            if self._on_devices:
+                self._byte_cost += _DEVICE_COST
+                with private.no_dispatch():
+                    self._file.write("".join(checksums.checksums_of(self._on_devices)).encode())
         except OF_READING:
-            return id(value)
+            self._file.hash = hashlib.blake2b(b"%d" % id(value))
+        item_cost = self._item_cost + _PICKLED_COST * self._file.size
+        return Stamp(self._file.hash.digest(), self._held, item_cost, self._byte_cost)
 
-    def stamp_of_head(self, items: list[object], count: int) -> object:
-        """Of the first `count` items."""
-        try:
-            return self._of_items(list.__getitem__(items, _spread(count, self._numbers_max)), 0, self._items_max)
-        except OF_READING:
-            return id(items)
+    def reducer_override(self, value: object) -> tuple[type, tuple[()], list[object]]:
+        """The contents are the state of a tuple. That follows the memo's entry, so cycles end."""
+        return NotImplemented if value is tuple else (tuple, (), [self._contents_of(value)])
 
-    def _stamp(self, value: Any, depth: int, breadth: int) -> object:
-        if type(value) in _FLAT:
-            return value
+    def _contents_of(self, value: object) -> object:
         traits = self._known.traits_of(value)
         kind = traits.kind
-        if kind is Kind.TENSOR:
-            gradient = self._known.gradient_of(value)
-            return self._of_tensor(value), None if gradient is None else self._of_tensor(gradient)
-        if kind is Kind.REDUCED:
-            return [self._stamp(part, _DEPTH_MAX - 1, _ITEMS_MAX[0]) for part in reductions.contents_of(value)]
-        if kind is Kind.ARRAY:
-            return self._of_array(value)
-        if kind is Kind.SCALAR and variables.derives(traits.of, np.generic):
-            return np.generic.tobytes(value)
-        if depth > _DEPTH_MAX or (kind is not Kind.CONTAINER and self._known.is_settled(value)):
-            return id(value)
+        self._item_cost += _OBJECT_COST
         if kind is Kind.CONTAINER:
-            return self._of_container(value, traits.container, depth, breadth)
-        if kind is Kind.GENERATOR:
+            return [self._split(items) for items in items_of(value, traits.container)]
+        if kind is Kind.TENSOR and isinstance(value, torch.Tensor):
+            gradient = self._known.gradient_of(value)
+            return id(value), self._of_tensor(value), None if gradient is None else self._of_tensor(gradient)
+        if kind is Kind.ARRAY and isinstance(value, np.ndarray):
+            return self._of_array(np.ndarray.view(value, np.ndarray)) if traits.of is not np.memmap else id(value)
+        if kind is Kind.REDUCED:
+            return reductions.contents_of(value)
+        if kind is Kind.SCALAR or kind is Kind.TEXT:
+            self._held.append(value)
+        elif self._known.is_settled(value):
+            pass
+        elif kind is Kind.GENERATOR:
             return state_of(value)
-        if kind is Kind.ITERATOR:
+        elif kind is Kind.ITERATOR:
             return position_of(value, self._known)
-        if kind is Kind.MODULE:
-            attributes = traits.attributes.of(value)
-            found = [attributes.get(name) for name in variables.MODULE_PARTS]
-            parts = [part for some in found if type(some) is dict for part in some.values()]
-            return id(value), self._of_items(parts, depth, breadth)
-        if (kind is Kind.STATEFUL and depth < 2) or (kind is Kind.OBJECT and traits.is_own):
-            return id(value), [self._stamp(part, depth + 1, breadth) for part in traits.attributes.of(value).values()]
+        elif kind is Kind.MODULE or kind is Kind.STATEFUL or (kind is Kind.OBJECT and traits.is_own):
+            names = traits.attributes.of(value)
+            # A module also has a dozen dicts of hooks.
+            hooks = variables.MODULE_ATTRIBUTES.difference(variables.MODULE_PARTS) if kind is Kind.MODULE else ()
+            return id(value), {name: part for name, part in names.items() if name not in hooks}
         return id(value)
 
-    def _of_container(self, value: Any, base: Any, depth: int, breadth: int) -> object:
-        length = base.__len__(value)
-        most = self._numbers_max
-        if base is list or base is tuple:
-            return length, self._of_items(base.__getitem__(value, _spread(length, most)), depth, breadth)
-        if base is dict:
-            base = collections.OrderedDict if type(value) is collections.OrderedDict else dict
-            keys = _ends(base.keys(value), length, most)
-            values = _ends(base.values(value), length, most)
-            return length, self._of_items(keys, _DEPTH_MAX, 0), self._of_items(values, depth, breadth)
-        if type(value) is collections.deque:
-            return length, self._of_items(_ends(value, length, most), depth, breadth)
-        return length, self._of_items(list(itertools.islice(base.__iter__(value), most)), depth, breadth)
-
-    def _of_items(self, items: Any, depth: int, breadth: int) -> object:
-        if _FLAT.issuperset(map(type, items)):
-            return tuple(items) if len(items) <= _NUMBERS_MAX[0] else hash(tuple(items))
-        if len(items) <= breadth:
-            inner = max(breadth // 4, _ITEMS_MAX[0])
-            return [self._stamp(item, depth + 1, inner) for item in items]
-        some = [*items[:: len(items) // breadth + 1 if self._is_thorough else len(items)], items[-1]] if breadth else []
-        # The ids of numbers say nothing, because Python reuses their memory at once.
-        marks = hash(tuple([item if type(item) in _FLAT else id(item) for item in items]))
-        return marks, [self._stamp(item, depth + 1, _ITEMS_MAX[0]) for item in some]
+    def _split(self, items: Collection[object]) -> list[object]:
+        """A long run of numbers or texts is compared by their addresses."""
+        if len(items) < PIECE_ITEMS:
+            return list(items)
+        found: list[object] = []
+        for some in pieces_of(items, PIECE_ITEMS):
+            piece = _piece_of(some, self._known)
+            self._held.append(piece)
+            self._item_cost += _ITEM_COST * len(some)
+            found.append(some if piece is None else id(piece))
+        return found
 
     def _of_tensor(self, tensor: torch.Tensor) -> object:
-        """Its contents also show a change through ``.data``, which has no version."""
-        if type(tensor) not in PLAIN_TENSORS:
-            return id(tensor), variables.version_of(tensor)
-        version = 0 if tensor.is_inference() else variables.version_of(tensor)
-        if tensor.layout != torch.strided or tensor.is_nested or tensor.is_quantized or tensor.is_meta:
-            return id(tensor), version
+        """Only its contents show a change through ``.data`` or NumPy."""
+        is_dense = type(tensor) in PLAIN_TENSORS and tensor.layout == torch.strided
+        if not is_dense or tensor.is_nested or tensor.is_quantized or tensor.is_meta:
+            return _version_of(tensor)
         address = tensor.data_ptr()
-        if address in self._known.memory:
-            return address
-        if tensor.is_cpu:
-            storage = tensor.untyped_storage()
-            start = self._start_of(storage)
-            return start, tensor.storage_offset(), version, self._content_of(tensor, address, storage, start)
-        if not (self._is_thorough and tensor.numel()):
-            return address, version
-        with private.no_dispatch():
-            if not tensor.untyped_storage().nbytes():
-                return address, version
-            flat = tensor.detach().reshape(-1)
-            some = flat[:: len(flat) // _SAMPLED_ELEMENTS | 1].resolve_conj().contiguous().cpu()
-            return address, version, zlib.crc32(ctypes.string_at(some.data_ptr(), some.nbytes))
+        storage = tensor.untyped_storage()
+        if address in self._known.memory or not (tensor.numel() and storage.nbytes()):
+            return address, tuple(tensor.shape)
+        if (size := tensor.nbytes) < _SMALL_BYTES and tensor.is_cpu and tensor.is_contiguous() and storage.resizable():
+            data = ctypes.string_at(address, min(size, storage.nbytes()))
+            return (tuple(tensor.shape), tensor.stride(), tensor.element_size()), hash(data)
+        form = (tuple(tensor.shape), tensor.stride(), tensor.element_size())
+        if not tensor.is_cpu:
+            self._on_devices += [tensor] if checksums.is_supported(tensor) else []
+            self._byte_cost += tensor.nbytes // 4
+            return form, _version_of(tensor)
+        addresses = range(storage.data_ptr(), storage.data_ptr() + storage.nbytes())
+        whole = Allocation(addresses, storage.resizable(), pages.may_guard(tensor), storage.is_shared())
+        view = memory.span_of(address, form[0], [stride * form[2] for stride in form[1]], form[2])
+        return form, self._digest(whole, range(view.start, min(view.stop, addresses.stop))) or _version_of(tensor)
 
-    def _start_of(self, storage: torch.UntypedStorage) -> int:
-        """Its address, or its first one if it has moved to shared memory, as a dataset does for a loader's workers."""
-        start: int = storage.data_ptr()
-        starts = self._known.first_starts
-        if self._known.is_searching and len(starts) < _SPANS_MAX:
-            starts[id(storage), storage.nbytes()] = start
-        return starts.get((id(storage), storage.nbytes()), start) if storage.is_shared() else start
-
-    def _content_of(self, tensor: torch.Tensor, address: int, storage: torch.UntypedStorage, start: int) -> object:
-        size = tensor.nbytes
-        # Only memory that PyTorch has allocated is certain to exist. A view through NumPy hides that later.
-        span = (start, storage.nbytes())
-        is_allocated = span in self._known.allocated
-        if not is_allocated and storage.resizable():
-            is_allocated = True
-            if (self._known.is_searching or span[1] > _BYTES_MAX[0]) and len(self._known.allocated) < _SPANS_MAX:
-                self._known.allocated.add(span)
-        if is_allocated and 0 < size <= span[1] and tensor.is_contiguous():
-            return self._of_memory(address, size)
-        if not self._is_thorough:
-            return size
-        item = tensor.element_size()
-        strides = [stride * item for stride in tensor.stride()]
-        return hash(memory.sample(address, tensor.shape, strides, item, _SAMPLED_ELEMENTS))
-
-    def _of_array(self, array: Any) -> object:
-        """A mapped file is not read, because that could wait for a disk."""
-        if issubclass(type(array), np.memmap):
-            return id(array)
-        array = array if type(array) is np.ndarray else np.ndarray.view(array, np.ndarray)
+    def _of_array(self, array: np.ndarray) -> object:
         if array.dtype.hasobject:
-            items = array.flat[_spread(array.size, self._numbers_max)].tolist()
-            return array.shape, self._of_items(items, _DEPTH_MAX - 1, self._items_max)
+            return array.shape, self._split(array.ravel().tolist())
         root = array
-        while type(root.base) is np.ndarray:
+        while issubclass(type(root.base), np.ndarray) and isinstance(root.base, np.ndarray):
             root = root.base
-        if root.base is None and array.nbytes <= _BYTES_MAX[0]:
-            return array.shape, array.tobytes()
-        # For a result of ``broadcast_arrays``, ``flags.writeable`` would give a warning.
-        address, is_read_only = array.__array_interface__["data"]
-        if root.base is None and array.flags.forc:
-            return array.shape, self._of_memory(address, array.nbytes)
-        is_fixed = is_read_only or issubclass(type(array.base), np.memmap)
-        if is_fixed or not (self._is_thorough or array.nbytes <= _BYTES_MAX[0]):
-            return address, array.shape
-        return array.shape, hash(memory.sample(address, array.shape, array.strides, array.itemsize, _SAMPLED_ELEMENTS))
+        whole, view = (memory.span_of_array(np.ndarray.view(one, np.ndarray)) for one in (root, array))
+        return array.shape, array.strides, self._digest(Allocation(whole, root.base is None), view)
 
-    def _of_memory(self, address: int, size: int) -> object:
-        if size <= _BYTES_MAX[0]:
-            return hash(ctypes.string_at(address, size))
-        if size <= self._bytes_max:
-            return zlib.crc32(ctypes.cast(address, ctypes.POINTER(ctypes.c_char * size)).contents)
-        if not self._is_thorough:
-            return hash(ctypes.string_at(address, 1024))
-        starts = range(address, address + size - 255, (size - 256) // (_SAMPLED_ELEMENTS - 1))
-        return hash(b"".join([ctypes.string_at(start, 256) for start in starts]))
+    def _digest(self, whole: Allocation, view: range) -> object:
+        digest, size = self._known.digests.of(whole, view, self._visit)
+        # The kernel scans a guard's page table.
+        self._byte_cost += size // 2 + len(view) // 4096
+        return digest
 
 
-def count_of(iterator: Any) -> int | None:
+def _version_of(tensor: torch.Tensor) -> int:
+    return 0 if tensor.is_inference() else variables.version_of(tensor)
+
+
+def items_of(container: object, base: type) -> Sequence[Collection[object]]:
+    """Its items, or its keys and its values, without a call of a subclass's method."""
+    if base is not dict or not isinstance(container, dict):
+        return [container if type(container) is list else list(vars(base)["__iter__"](container))]
+    if type(container) is collections.OrderedDict:
+        return container.keys(), container.values()
+    return dict.keys(container), dict.values(container)
+
+
+def pieces_of(items: Iterable[object], length: int) -> Iterable[tuple[object, ...]]:
+    """Of a copy, because another thread may change the container."""
+    copy = tuple(items)
+    return (copy[start : start + length] for start in range(0, len(copy), length))
+
+
+def _piece_of(items: tuple[object, ...], known: Known) -> _Piece | None:
+    """None if an item can change."""
+    addresses = memory.addresses_in(items)
+    if (piece := _pieces.get(addresses)) is not None:
+        return piece
+    level: Sequence[object] = items
+    while level:
+        classes = [known.traits_of_class(kind) for kind in set(map(type, level))]
+        if any(one.kind not in (Kind.SCALAR, Kind.TEXT) and one.container is not tuple for one in classes):
+            return None
+        tuples = {one.of for one in classes if one.container is tuple}
+        inner = itertools.compress(level, map(tuples.__contains__, map(type, level))) if tuples else ()
+        level = list(itertools.chain.from_iterable(map(vars(tuple)["__iter__"], inner)))
+    piece = _pieces[addresses] = _Piece(items)
+    return piece
+
+
+def count_of(iterator: object) -> int | None:
     """For one of the `COUNTED`: a number that each item raises by 1."""
     if type(iterator) is itertools.count:
         text = repr(iterator).removeprefix("count(").removesuffix(")")
         return int(text) if text.lstrip("-").isdigit() else None
-    return -int(iterator.__length_hint__()) if type(iterator) in COUNTED else None
+    return -operator.length_hint(iterator) if type(iterator) in COUNTED else None
 
 
-def position_of(iterator: Any, known: Known, depth: int = 0) -> int | None:
+def position_of(iterator: object, known: Known, depth: int = 0) -> int | None:
     """A checksum of its position, as far as that shows, which is equal in each start. None if it does not matter."""
     if (count := count_of(iterator)) is not None:
         return count
     traits = known.traits_of(iterator)
-    parts: list[Any]
+    parts: list[object]
     if type(iterator) is GeneratorType:
         if (own := variables.position_of(iterator)) is None:
             return None
@@ -230,18 +266,3 @@ def position_of(iterator: Any, known: Known, depth: int = 0) -> int | None:
         elif isinstance(part, torch.Tensor) and type(part) is torch.Tensor and part.untyped_storage().resizable():
             marks.append(checksum(part[:8].clone() if part.dim() and part.is_cpu else 0, reads_device=False))
     return zlib.crc32(repr(marks).encode())
-
-
-def _spread(length: int, most: int) -> slice:
-    """Includes the last item."""
-    if length <= most:
-        return slice(0, length)
-    stride = length // (most if most > _NUMBERS_MAX[0] else 32) + 1
-    return slice((length - 1) % stride, length, stride)
-
-
-def _ends(view: Any, length: int, most: int) -> list[object]:
-    if length <= most:
-        return list(view)
-    count = most // 2 if most > _NUMBERS_MAX[0] else 16
-    return [*itertools.islice(view, count), *itertools.islice(reversed(view), count)]

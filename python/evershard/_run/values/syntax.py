@@ -23,6 +23,7 @@ _OF_PROCESS = re.compile(rf"{_CLOCKS}|id|os\.(getpid|open|dup)|.*\.(fileno|data_
 _ARITHMETIC = re.compile(r"abs|bool|float|int|max|min|round|.*\.(total_seconds|timestamp|tensor|item)")
 _EXITS = re.compile(r"(sys\.|os\._)?exit|quit")
 _MUTATORS = ("append", "add", "update")
+_WRAPPERS = ("tensor", "as_tensor", "stack", "to", "cuda", "clone", "detach", "float", "double")
 _THREADS = ("Thread", "Timer")
 _RESULT = "()"
 _OPERATIONS = (ast.BinOp, ast.UnaryOp, ast.Compare, ast.BoolOp, ast.IfExp)
@@ -64,6 +65,13 @@ class Syntax:
         self.changes: dict[tuple[str, int], set[Key]] = collections.defaultdict(set)
         #: The functions that it gives to a thread.
         self.threads: set[str] = set()
+        #: How often each is bound, and those that are arguments of a load or of a sum over the ranks.
+        self.bindings: collections.Counter[Key] = collections.Counter()
+        self.loaded: set[Key] = set()
+        self.reduced: set[Key] = set()
+        #: What the block that tests one calls, and what is put into one in place.
+        self.guarded: dict[Key, set[str]] = collections.defaultdict(set)
+        self.insertions: list[tuple[Key, _Assignment]] = []
         try:
             self._visit(ast.parse(text), _Scope())
         except (SyntaxError, ValueError, RecursionError):
@@ -72,6 +80,22 @@ class Syntax:
     def line_of(self, key: Key) -> int:
         """That of its last assignment of anything but a constant, or 0."""
         return max((found.line for found in _stated(self.assignments.get(key, ()))), default=0)
+
+    def made_by(self, lines: Collection[int]) -> set[Key]:
+        """Those that get the result of a call on one of these lines, or are computed from one."""
+        flows = [*self.insertions, *((key, one) for key, found in self.assignments.items() for one in found)]
+        made: set[Key] = set()
+
+        def has_source(node: ast.AST, scope: _Scope) -> bool:
+            if not isinstance(node, ast.Call):
+                return _key_of(node, scope) in made or any(has_source(one, scope) for one in ast.iter_child_nodes(node))
+            is_source = any(node.lineno <= line <= (node.end_lineno or 0) for line in lines)
+            parts = () if _name_of(node.func) == "len" else ast.iter_child_nodes(node)
+            return is_source or any(has_source(one, scope) for one in parts)
+
+        while new := {key for key, one in flows if key not in made and has_source(one.value, one.scope)}:
+            made |= new
+        return made
 
     def _visit(self, node: ast.AST, scope: _Scope) -> None:
         if isinstance(node, _FUNCTIONS):
@@ -95,6 +119,8 @@ class Syntax:
             self._visit_call(node, scope)
         if isinstance(getattr(node, "ctx", None), ast.Load) and (key := _key_of(node, scope)):
             self.read.add(key[1])
+        elif key := (scope.function, node.arg) if isinstance(node, ast.arg) else _key_of(node, scope):
+            self.bindings[key] += 1
         elif isinstance(node, ast.Constant) and isinstance(node.value, str):
             self.read.add(node.value)
         for child in ast.iter_child_nodes(node):
@@ -103,16 +129,25 @@ class Syntax:
     def _visit_call(self, node: ast.Call, scope: _Scope) -> None:
         name = _name_of(node.func)
         self.calls[scope.function].add(name)
-        if name in _THREADS:
+        if name.startswith(("load", "from_pretrained")):
+            self.loaded.update(key for one in node.args for key in _keys_in(one, scope))
+        elif "reduce" in name and not re.search(r"(?i)\b(max|min|avg|mean)\b", ast.unparse(node)):
+            self.reduced.update(key for one in node.args[:1] for key in _wrapped_in(one, scope))
+        elif name in _THREADS:
             self.threads.update(map(_name_of, (*node.args, *(keyword.value for keyword in node.keywords))))
         elif name in _MUTATORS or name == "setattr":
             texts = [getattr(part, "arg", None) or getattr(part, "value", None) for part in ast.walk(node)]
             named = [("", text) for text in texts if isinstance(text, str) and name in ("update", "setattr")]
             receiver = _key_of(getattr(node.func, "value", node), scope)
             self.changes[scope.function, scope.line].update(named, filter(None, [receiver]))
+            self.insertions += [(receiver, _Assignment(one, scope, node.lineno)) for one in node.args if receiver]
 
     def _visit_condition(self, node: ast.If, scope: _Scope) -> None:
         tested = set(_keys_in(node.test, scope))
+        calls = (one for statement in (*node.body, *node.orelse) for one in ast.walk(statement))
+        names = {_name_of(one.func) for one in calls if isinstance(one, ast.Call)}
+        for key in tested:
+            self.guarded[key] |= names
         for statement in (*node.body, *node.orelse):
             called = statement.value if isinstance(statement, ast.Expr) else getattr(statement, "exc", None)
             name = ast.unparse(getattr(called, "func", called)) if isinstance(called, (ast.Call, ast.Name)) else ""
@@ -135,6 +170,7 @@ class Syntax:
                 self.guards.add(key)
         elif isinstance(target, ast.Subscript) and (key := _key_of(target.value, scope)):
             self.changes[scope.function, scope.line].add(key)
+            self.insertions.append((key, _Assignment(value, scope, target.lineno)))
 
 
 class Origins:
@@ -150,6 +186,14 @@ class Origins:
         for key in filter(self._is_attribute, self._assignments):
             if key[0] or _stated(self._assignments[key]):
                 self._attributes[key[1]].add(key)
+        self._bindings = sum((file.bindings for file in files), collections.Counter())
+        #: The flags that are set together with a hook of PyTorch, and the sums that the ranks add up.
+        guards = ((key, _reached(files, file.guarded[key])) for file in files for key in file.guards & {*file.guarded})
+        self.installing = {key for key, names in guards if any(re.fullmatch(r"register\w*_hook", one) for one in names)}
+        reduced = {key for file in files for key in file.reduced}
+        sources = (one for key in reduced for one in self._assignments.get(key, ()))
+        reduced |= {key for one in sources for key in _wrapped_in(one.value, one.scope)}
+        self.summed = {key for key in reduced if any(_adds(one, key) for one in self._assignments.get(key, ()))}
         self._ending = {key for file in files for key in file.ending}
         threads = {name for file in files for name in file.threads if "batches" not in _reached(files, {name})}
         outside = _reached(files, threads | {name for name, _ in handlers})
@@ -171,6 +215,15 @@ class Origins:
         """For the keys of one value."""
         stated = [key for key in keys if key in self.of_process or _stated(self._assignments.get(key, ()))]
         return bool(stated) and self.of_process.issuperset(stated)
+
+    def is_constant(self, key: Key) -> bool:
+        """For a variable: whether one statement binds it, to a literal or once in its module."""
+        # An inner function's assignment has no scope.
+        bindings = sum(self._bindings[one] for one in {key, ("", key[1])})
+        if len(found := self._assignments.get(key, [])) != 1 or bindings != 1:
+            return False
+        value, scope, _ = found[0]
+        return scope.function == key[0] and not scope.is_in_loop and (isinstance(value, ast.Constant) or not key[0])
 
     def may_be_limit(self, keys: Collection[Key]) -> bool:
         """Whether the script tests it to stop, and any assignment, or the test before that, has such a part."""
@@ -224,6 +277,19 @@ def _stated(assignments: Iterable[_Assignment]) -> list[_Assignment]:
 
 def _is_flag(found: _Assignment) -> bool:
     return isinstance(found.value, ast.Constant) and type(found.value.value) is bool
+
+
+def _adds(found: _Assignment, key: Key) -> bool:
+    value = found.value
+    return isinstance(value, ast.BinOp) and isinstance(value.op, ast.Add) and _key_of(value.left, found.scope) == key
+
+
+def _wrapped_in(node: ast.AST, scope: _Scope) -> list[Key]:
+    """Those whose values it only converts, as ``torch.tensor([total, count])`` does."""
+    parts = getattr(node, "elts", ())
+    if isinstance(node, ast.Call) and _name_of(node.func) in _WRAPPERS:
+        parts = [*node.args[:1], *ast.iter_child_nodes(node.func)]
+    return [*filter(None, [_key_of(node, scope)]), *(key for part in parts for key in _wrapped_in(part, scope))]
 
 
 def _name_of(function: ast.AST) -> str:

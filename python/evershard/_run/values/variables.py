@@ -71,6 +71,14 @@ class Call(NamedTuple):
     globals: dict[str, Any]
     has_locals: bool
 
+    @property
+    def code(self) -> CodeType:
+        return self.frame.f_code
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        return self.code.co_varnames
+
 
 class Script:
     """Tells the script's code from that of libraries. With `is_caller`, the script has called this package itself."""
@@ -238,16 +246,30 @@ def names_used_by(kind: type) -> set[str]:
     return {name for method in methods for name in method.__code__.co_names}
 
 
+def function_of(called: Any) -> FunctionType | None:
+    """The one that a call of this object runs."""
+    called = called.func if type(called) is functools.partial else called
+    called = called.__func__ if type(called) is MethodType else called
+    if (definer := definer_of(type(called), "__call__")) is not None and type(called) is not FunctionType:
+        called = members_of(definer)["__call__"]
+    return called if type(called) is FunctionType else None
+
+
+def count_hooks(model: nn.Module, script: Script) -> int:
+    """The script's own, on the modules and their parameters."""
+    found = [one for module in model.modules() for name, one in vars(module).items() if name.endswith("_hooks")]
+    with without_overrides():
+        found += [one._backward_hooks for one in model.parameters()]
+        found += [one._post_accumulate_grad_hooks for one in model.parameters()]
+    functions = (function_of(hook) for hooks in found if isinstance(hooks, dict) for hook in hooks.values())
+    return sum(function is not None and script.has_module(function.__globals__) for function in functions)
+
+
 def signal_handlers() -> set[tuple[str, tuple[str, int]]]:
     """The file of each installed one, with its name and line as syntax.py has them."""
     found = set()
     for number in signal.valid_signals():
-        handler: Any = signal.getsignal(number)
-        handler = handler.func if type(handler) is functools.partial else handler
-        handler = handler.__func__ if type(handler) is MethodType else handler
-        if (definer := definer_of(type(handler), "__call__")) is not None and type(handler) is not FunctionType:
-            handler = members_of(definer)["__call__"]
-        if type(handler) is FunctionType and not file_of(handler).startswith(_PACKAGE):
+        if (handler := function_of(signal.getsignal(number))) is not None and not file_of(handler).startswith(_PACKAGE):
             code = handler.__code__
             name = code.co_name + str(code.co_firstlineno) * (code.co_name == "<lambda>")
             found.add((code.co_filename, (name, code.co_firstlineno)))

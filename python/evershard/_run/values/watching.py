@@ -4,26 +4,16 @@ from __future__ import annotations
 
 import collections
 import re
+import zlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from time import perf_counter
 from types import ModuleType
 
-from evershard._run.values import holders, variables
+from evershard._run.values import holders, syntax, variables
 from evershard._run.values.encoding import Context
 from evershard._run.values.rules import Judge
 from evershard._run.values.search import Scope, Search
-from evershard._run.values.slots import Entries, Epoch, Look, Phase, Slot
-from evershard._run.values.stamps import Stamper
+from evershard._run.values.slots import Entries, Look, Phase, Slot
 from evershard._torch.compat import liveness
-
-#: The looks for these commits of a start are thorough. So are those between loops and at this interval, while they
-#: take less than this share of the time, and those between loops that take less than this many seconds.
-_THOROUGH_COMMITS = (1, 2, 4)
-_THOROUGH_INTERVAL = 16
-_TIME_SHARE = 0.005
-_CHEAP_SECONDS = 0.01
-#: Between loops, thorough looks may take this much longer in all, so that one pause of the process does not end them.
-_SPARE_SECONDS = 5.0
 
 
 def check_option(harmless: object) -> None:
@@ -46,8 +36,7 @@ class Watcher:
         self._context = context
         self._script = context.known.script
         self.thread = thread
-        self.judge = Judge(context.known, context.texts.files)
-        self._stampers = (Stamper(context.known, is_thorough=False), Stamper(context.known, is_thorough=True))
+        self.judge = Judge(context.known)
         #: Those of the search, without the frames.
         self.others: list[Entries] = []
         self.frames: dict[str, Entries] = {}
@@ -59,9 +48,6 @@ class Watcher:
         self._running: list[Entries] = []
         self.sites: tuple[tuple[int, int], ...] = ()
         self._temporaries: dict[tuple[object, ...], frozenset[str]] = {}
-        self._began = perf_counter()
-        self._thorough_seconds = 0.0
-        self._last_seconds = 0.0
 
     def search(
         self,
@@ -70,7 +56,7 @@ class Watcher:
         functions: Iterable[object],
         adopt: Callable[[str, object, bool], bool],
     ) -> Search:
-        search = Search(Look(self._context, *self._stampers, Phase.OTHER, None), scope, adopt)
+        search = Search(Look(self._context), scope, adopt)
         for names in {id(call.globals): call.globals for call in self._script.calls(self.thread)}.values():
             self._globals[id(names)] = Entries(holders.GlobalsHolder(str(names.get("__name__")), "", names))
         self.attach()
@@ -81,7 +67,7 @@ class Watcher:
         return search
 
     def add_module(self, module: ModuleType) -> None:
-        search = Search(Look(self._context, *self._stampers, Phase.OTHER, None), Scope(), adopt=lambda *_: False)
+        search = Search(Look(self._context), Scope(), adopt=lambda *_: False)
         with variables.without_overrides():
             search.run_late(module, self.by_label)
         for entries in search.by_label.values():
@@ -115,30 +101,19 @@ class Watcher:
         for entries in self._running:
             entries.holder.call = None  # type: ignore[attr-defined]
 
-    def look(self, phase: Phase, epoch: Epoch, is_thorough: bool, sees_settings: bool = False) -> Look:
+    def look(self, look: Look) -> None:
         """Follows `attach`."""
-        look = Look(self._context, *self._stampers, phase, epoch)
-        look.is_thorough = is_thorough
-        look.sees_settings = sees_settings
-        began = perf_counter()
         with variables.without_overrides():
             for entries in (*self._running, *self.others):
                 if (values := entries.holder.read()) is not None:
                     entries.refresh(values, look)
-        if is_thorough:
-            self._last_seconds = perf_counter() - began
-            self._thorough_seconds += self._last_seconds
         self.judge.after_look(look)
-        return look
 
-    def is_thorough_due(self, commit: int | None) -> bool:
-        """For the commit of a step with this number in the start, or else for a look between loops."""
-        if commit is not None and commit % _THOROUGH_INTERVAL:
-            return commit in _THOROUGH_COMMITS
-        excess = self._thorough_seconds - _TIME_SHARE * (perf_counter() - self._began)
-        if commit is not None:
-            return excess <= 0
-        return excess <= _SPARE_SECONDS or self._last_seconds < _CHEAP_SECONDS
+    def source(self) -> int:
+        """A checksum of the running code, also where Python has no text of it."""
+        calls = self._script.calls(self.thread)
+        texts = map(syntax.text_of, dict.fromkeys(call.file for call in calls))
+        return zlib.crc32(ascii([*texts, *(call.names for call in calls)]).encode())
 
     def returned(self) -> Iterator[Slot | None]:
         """The slots of the functions that are not running."""
@@ -161,7 +136,7 @@ class Watcher:
         holder.scopes = (call.function, "")
         holder.files = [call.file]
         self.judge.files.add(call.file)
-        self._context.texts.add_files(holder.files)
+        self._context.known.files.update(holder.files)
         if not variables.is_readable(call.frame) and not self._context.is_harmless(call.function):
             self.unreadable.append(call.function)
         entries = self.frames[label] = self.by_label[label] = Entries(holder)

@@ -6,6 +6,7 @@ import contextlib
 import functools
 import os
 import sys
+import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -23,6 +24,7 @@ from evershard._run.stored.membership import Membership
 from evershard._run.weights import ending, from_files, independent, writes
 from evershard._run.weights.unloaded import Fit, Unloaded
 from evershard._step import residents
+from evershard._torch.compat import iterators
 from evershard._torch.grad import local_layers
 from evershard._torch.layers import Rows, assign, file_rows, find_members, local_only
 from evershard._torch.layers import state as module_state
@@ -83,6 +85,8 @@ class Weights(local_layers.Listener):
         self.has_copied_early = False
         self.has_copied_unloaded = False
         self._has_looked_up = False
+        #: The files and lines that were running when it has used the model there.
+        self.early_lines: set[tuple[str, int]] = set()
         self.is_over = self._is_discarding = self._is_mixed = False
         #: Whether a trainer has ended with a pause. The start that follows undoes the loads since then.
         self.is_paused = False
@@ -203,6 +207,10 @@ class Weights(local_layers.Listener):
             journal.clear()
         self._trailing.complete()
 
+    def note_use(self) -> None:
+        if self._progress is None:
+            self.early_lines.update((site.file, site.line) for site in iterators.stack(threading.get_ident()))
+
     def before_lookup(self) -> None:
         self._has_looked_up = True
         self._unloaded.use(self.is_over)
@@ -212,6 +220,7 @@ class Weights(local_layers.Listener):
             self.agreement.before_average()
 
     def before_whole_read(self, copies: dict[int, Any] | None) -> None:
+        self.note_use()
         self._unloaded.use(self.is_over, copies)
         if copies is not None and self._progress is None:
             self.has_copied_early = True

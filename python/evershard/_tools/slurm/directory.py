@@ -6,6 +6,7 @@
     server-N*/     the data of server N, unless that is on local disks. The record has the current name
     server-N.log
     checkpoints/   with local disks, those of the whole cluster
+    text.key       what runs propose as the key for their text, so that it outlasts a restore into a new cluster
     states/        local state that ranks could not upload
     jobs/          for each Slurm job, what decides about its requeues
     certs-*/, env  the current start's certificates and tokens, and a client's variables
@@ -95,6 +96,10 @@ class Directory:
         """The servers' ``checkpoint_target``."""
         return self.path / "recovery-points"
 
+    @property
+    def text_key(self) -> Path:
+        return self.path / "text.key"
+
     def data_of(self, server: int) -> Path:
         return self.path if self.record.is_flat else self.path / self._names()[server - 1]
 
@@ -106,6 +111,8 @@ class Directory:
         record = self.record
         if not record.is_stopped and not record.is_local:
             self._take_over()
+        if files.is_gone(self.text_key):
+            self.claim.publish(self.text_key.name, secrets.token_hex(32))
         record.is_stopped = False
         self.save()
         if record.is_local:

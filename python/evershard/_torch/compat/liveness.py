@@ -21,6 +21,29 @@ _GOTOS = frozenset({"JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_ABSOLUTE", "JUMP_BACK
 _SETUPS = frozenset({"SETUP_FINALLY", "SETUP_WITH", "SETUP_ASYNC_WITH"})
 #: These functions can read any variable.
 _REFLECTING = frozenset({"locals", "globals", "eval", "exec"})
+#: The beginnings of the instructions that change no object.
+_IDLE: tuple[str, ...] = ("LOAD_", "STORE_FAST", "STORE_NAME", "UNPACK_", "POP_", "PUSH_NULL", "COMPARE_OP", "IS_OP")
+_IDLE += ("TO_BOOL", "UNARY_", "BINARY_", "BUILD_", "FORMAT_", "CONVERT_VALUE", "JUMP_", "NOT_TAKEN", "KW_NAMES")
+_IDLE += ("CONTAINS_OP", "PRECALL", "COPY", "SWAP", "NOP", "EXTENDED_ARG")
+#: Nor do the functions and methods with these names.
+_IDLE_CALLS = {"int", "float", "bool", "str", "len", "min", "max", "abs", "round", "print", "item", "to", "cuda"}
+_IDLE_CALLS |= {"time", "monotonic", "perf_counter", "now", "exists", "is_set"}
+
+
+def is_idle_between(code: CodeType, start: int, end: int) -> bool:
+    """Whether a function that has gone from one offset to the other has only tested and assigned variables."""
+    steps = list(dis.get_instructions(code))
+    # A frame may point to the cache behind an instruction.
+    end = max(step.offset for step in steps if step.offset <= end)
+    passed = [step for step in steps if start < step.offset < end]
+    is_repeated = any(step.opcode in _JUMPS and start < step.argval <= end <= step.offset for step in steps)
+    is_in_place = any(step.opname == "BINARY_OP" and step.argrepr.endswith("=") for step in passed)
+    named = [step.opcode in dis.hasname and step.argval in _IDLE_CALLS for step in passed]
+    # In ``time.time()``, only the second name is called.
+    idle_calls = sum(is_named and not is_followed for is_named, is_followed in zip(named, [*named[1:], False]))
+    others = [step.opname for step in passed if not step.opname.startswith(_IDLE)]
+    are_idle = len(others) <= idle_calls and all(name.startswith("CALL") for name in others)
+    return start < end and are_idle and not (is_repeated or is_in_place)
 
 
 def temporaries(frame: FrameType) -> frozenset[str]:

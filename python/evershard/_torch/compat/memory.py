@@ -6,10 +6,13 @@ system call gets an error instead. So the kernel copies the elements into a pipe
 
 from __future__ import annotations
 
+import array
 import bisect
 import ctypes
+import functools
 import os
-from collections.abc import Sequence
+import sys
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import numpy as np
@@ -17,6 +20,50 @@ import numpy as np
 _writev = ctypes.PyDLL(None).writev
 _writev.argtypes = (ctypes.c_int, ctypes.c_void_p, ctypes.c_int)
 _writev.restype = ctypes.c_ssize_t
+#: What a pipe usually holds.
+PIECE_BYTES = 64 << 10
+
+
+def pieces(addresses: range) -> Iterator[bytes]:
+    """All of these bytes, `PIECE_BYTES` at a time. It ends where they cannot be read."""
+    reader, writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+    try:
+        for start in addresses[::PIECE_BYTES]:
+            piece, size = b"", min(PIECE_BYTES, addresses.stop - start)
+            while len(piece) < size:
+                if (written := _writev(writer, (ctypes.c_size_t * 2)(start + len(piece), size - len(piece)), 1)) <= 0:
+                    return
+                piece += os.read(reader, written)
+            yield piece
+    finally:
+        os.close(reader)
+        os.close(writer)
+
+
+def span_of(address: int, shape: Sequence[int], strides: Sequence[int], item_size: int) -> range:
+    """From the first to the last byte of an array. `strides` are in bytes."""
+    reaches = [(length - 1) * stride for length, stride in zip(shape, strides)]
+    start = address + sum(reach for reach in reaches if reach < 0)
+    return range(start, start if 0 in shape else start + sum(map(abs, reaches)) + item_size)
+
+
+def span_of_array(values: np.ndarray) -> range:
+    return span_of(values.__array_interface__["data"][0], values.shape, values.strides, values.itemsize)
+
+
+def addresses_in(items: tuple[object, ...]) -> bytes:
+    """The ``id()`` of each item. CPython has them in the tuple's memory, which is far faster to read."""
+    return _words_in(items) if _has_words() else array.array("Q", map(id, items)).tobytes()
+
+
+def _words_in(items: tuple[object, ...]) -> bytes:
+    return ctypes.string_at(id(items) + tuple.__basicsize__, tuple.__itemsize__ * len(items))
+
+
+@functools.cache
+def _has_words() -> bool:
+    probe = (None, "text", [])  # type: ignore[var-annotated]
+    return sys.implementation.name == "cpython" and _words_in(probe) == array.array("Q", map(id, probe)).tobytes()
 
 
 def sample(address: int, shape: Sequence[int], strides: Sequence[int], item_size: int, count: int) -> bytes:

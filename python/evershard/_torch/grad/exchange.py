@@ -256,6 +256,8 @@ def _worker_of(request: Request) -> Worker | None:
             local_layers.before_lookup(worker)
     else:
         request.member.before_lookup_without_worker()
+    if (run := request.member.effective_run()) is not None:
+        run.note_use()
     return worker
 
 
