@@ -40,6 +40,7 @@ Evershard: a parameter server for distributed ML training that does not lose any
   make bench-elastic   a worker's longest wait in a leader transfer, move and split; its rate during a rebuild
   make bench-training  step time and worker CPU of a 26-table PyTorch model, beside FBGEMM's fused kernel
   make bench-mirror    what mirroring 0, 16 and 120 MiB more of local state adds to that step
+  make bench-values    what a large dict that changes, and 4 GiB of data that does not, add to a run
   make bench-frozen    what 1 GiB of frozen layers adds to the CPU time and memory of a run
   make bench-top-k     top-k search beside NumPy, and the push rate meanwhile
   make bench-sharing   a light job's step rate while another namespace saturates the cluster
