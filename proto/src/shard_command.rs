@@ -82,7 +82,6 @@ pub struct EvictedRow {
 
 /// A decoded shard command other than a push.
 #[derive(Debug, Clone, PartialEq)]
-#[expect(clippy::large_enum_variant, reason = "commands are decoded one at a time, and never collected")]
 pub enum ShardCommand {
     /// The table's definition, or its drop.
     Schema {
