@@ -2,7 +2,8 @@
 
 Each turn trains a small model in new processes, whose steps sleep in place of a device's work. One has no large value,
 one changes eight random entries of a large dict in each step, and one has an array and a list of texts that never
-change. The times run from the start of the loop, with the first comparison, until its last commit.
+change. The times run from the start of the loop until its last commit. On a busy machine, the training thread's
+CPU time between the batches varies less. The values are compared there, and once before the first batch.
 """
 
 from __future__ import annotations
@@ -35,6 +36,9 @@ class Figures(NamedTuple):
     seconds: float
     #: Of all threads of the trainer.
     cpu_seconds: float
+    #: Of the training thread, before the first batch and between the others.
+    start_seconds: float
+    between_seconds: float
 
 
 def measure(endpoints: list[str], side: str, args: cli.Args) -> Figures:
@@ -48,9 +52,11 @@ def measure(endpoints: list[str], side: str, args: cli.Args) -> Figures:
     texts = [f"sample {at}" for at in range(args.entries if side == "constant data" else 1)]
     name = uuid.uuid4().hex
     with es.connect(endpoints) as cluster:
-        with est.Run(cluster, name, model, es.SGD(lr=0.01), local=torch.optim.Adam, resident=True) as run:
+        with est.Run(cluster, name, model, es.SGD(lr=0.01), local=torch.optim.Adam, harmless=["gaps", "left"]) as run:
             began, cpu_began = time.monotonic(), time.process_time()
+            gaps, left = [], time.thread_time()
             for step in run.batches(range(round(1000 * args.seconds / args.step_ms))):
+                gaps.append(time.thread_time() - left)
                 weight = samples[step % len(samples)] / len(texts[step % len(texts)])
                 (weight * model(torch.arange(8) + step % 100).square().mean()).backward()
                 time.sleep(args.step_ms / 1000)
@@ -58,7 +64,9 @@ def measure(endpoints: list[str], side: str, args: cli.Args) -> Figures:
                 run.optimizer.zero_grad()
                 for _ in range(8):
                     counts[dice.randrange(len(counts))] += 1
-            figures = Figures(time.monotonic() - began, time.process_time() - cpu_began)
+                left = time.thread_time()
+            between = sum(gaps[1:]) + time.thread_time() - left
+            figures = Figures(time.monotonic() - began, time.process_time() - cpu_began, gaps[0], between)
         cluster.remove_job(name)
     return figures
 
@@ -81,9 +89,11 @@ def run(args: cli.Args) -> None:
         found = turns.alternate(in_process, SIDES, args.turns)
     rows = []
     for side, some in zip(SIDES, found):
-        medians = (f"{statistics.median(column):.1f}" for column in zip(*some))
+        medians = (f"{statistics.median(column):.2f}" for column in zip(*some))
         bare = [one.seconds for one in found[0]]
-        # As if the added CPU time had delayed the steps, and nothing else had.
-        by_cpu = (other.seconds + one.cpu_seconds - other.cpu_seconds for one, other in zip(some, found[0]))
-        rows.append([side, *medians, turns.ratio((one.seconds for one in some), bare), turns.ratio(by_cpu, bare)])
-    print(report.table(["", "s", "CPU s", "time over the first", "the same by added CPU time"], rows))
+        # As if the steps only slept, and only the added CPU time between them delayed them.
+        by_cpu = (args.seconds + one.between_seconds - other.between_seconds for one, other in zip(some, found[0]))
+        ratios = (turns.ratio((one.seconds for one in some), bare), turns.ratio(by_cpu, [args.seconds] * args.turns))
+        rows.append([side, *medians, *ratios])
+    heads = ["", "s", "CPU s", "CPU s before", "CPU s between", "time over the first", "the same by CPU between"]
+    print(report.table(heads, rows))
