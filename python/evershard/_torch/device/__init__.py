@@ -6,7 +6,7 @@ on an accelerator, `Pools` has its rows there, and `Placed` their gradients.
 """
 
 from evershard._torch.device import bus, readback, repeatable, streams
-from evershard._torch.device.blocks import Part, Placed, matrices, sum_by_id, together
+from evershard._torch.device.blocks import Ids, Part, Placed, matrices, sum_by_id
 from evershard._torch.device.bus import Download, Event, Shipment, download, module_of, upload
 from evershard._torch.device.device_generators import DeviceGenerator, generators_of
 from evershard._torch.device.inputs import WHOLE, Axes, Inputs, Path, attributes_of, split

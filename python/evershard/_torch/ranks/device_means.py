@@ -8,8 +8,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from evershard._torch.device import Part, Placed, sum_by_id
-from evershard._torch.device.blocks import Ids
+from evershard._torch.device import Ids, Part, Placed, sum_by_id
 
 
 def reaches(group: dist.ProcessGroup | None, device: torch.device) -> bool:
