@@ -466,12 +466,6 @@ impl Connection {
         self.run(py, evershard::runs::text_key(self.client.get()?, proposed))
     }
 
-    fn fence(&self, py: Python<'_>, ticket: &str) -> PyResult<crate::fence::Fence> {
-        let client = self.client.get()?;
-        let fence = self.run(py, async { Ok(evershard::fence::Fence::new(client, ticket.parse()?)) })?;
-        Ok(crate::fence::Fence(ProcessBound::new(fence)))
-    }
-
     /// The number of a job, which a restore changes. 0 if there is none of that name.
     fn job_number(&self, py: Python<'_>, name: &str) -> PyResult<u64> {
         Ok(self.run(py, self.client.get()?.jobs(Some(name)))?.first().map_or(0, |job| job.number))

@@ -2,6 +2,7 @@
 
 use pyo3::prelude::*;
 
+use crate::connection::Connection;
 use crate::errors::exception;
 use crate::process_bound::ProcessBound;
 use crate::table_handle::TableHandle;
@@ -14,6 +15,14 @@ pub(crate) struct Fence(pub(crate) ProcessBound<evershard::fence::Fence>);
 
 #[pymethods]
 impl Fence {
+    #[new]
+    fn new(py: Python<'_>, connection: &Connection, ticket: &str) -> PyResult<Self> {
+        let client = connection.client.get()?;
+        let fence =
+            connection.run(py, async { Ok(evershard::fence::Fence::new(client, ticket.parse()?)) })?;
+        Ok(Fence(ProcessBound::new(fence)))
+    }
+
     #[getter]
     fn ticket(&self) -> PyResult<String> {
         Ok(self.0.get()?.ticket().to_string())

@@ -2,7 +2,7 @@
 
 use evershard_storage::rocks::StoreError;
 
-use super::metadata_codec::ShardMetadataError;
+use super::metadata_reader::ShardMetadataError;
 
 /// A replica that cannot be opened, flushed or installed.
 #[derive(Debug, thiserror::Error)]

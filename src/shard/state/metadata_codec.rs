@@ -30,7 +30,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 use evershard_model::optimizer::Arithmetic;
 use evershard_model::{
     Hold, HoldTable, OutsideWrites, PreparedSum, Refusal, Session, SessionTable, StepAttempt, StepProgress,
@@ -41,6 +41,7 @@ use evershard_storage::mutants::Mutant;
 use prost::Message;
 
 use super::metadata::{Aging, ShardMetadata};
+use super::metadata_reader::{Reader, ShardMetadataError};
 
 const VERSION: u8 = 1;
 /// With steps, or with definitions that were changed.
@@ -68,16 +69,6 @@ const VERSION_SATURATING: u8 = 11;
 const VERSION_HOLDS: u8 = 12;
 /// The same, of a shard that records outside writes.
 const VERSION_OUTSIDE_WRITES: u8 = 13;
-
-/// Bytes that are not shard metadata of a version this build knows.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("shard metadata: {what} at byte {at}")]
-pub struct ShardMetadataError {
-    /// What is wrong.
-    what: String,
-    /// Where.
-    at: usize,
-}
 
 impl ShardMetadata {
     /// Whether the bytes are of a version that this build does not know.
@@ -364,24 +355,7 @@ fn put_holds(bytes: &mut BytesMut, holds: &HoldTable) {
     }
 }
 
-struct Reader<'a> {
-    rest: &'a [u8],
-    all: usize,
-}
-
-impl<'a> Reader<'a> {
-    fn error(&self, what: impl Into<String>) -> ShardMetadataError {
-        ShardMetadataError { what: what.into(), at: self.all - self.rest.len() }
-    }
-
-    fn flag(&mut self) -> Result<bool, ShardMetadataError> {
-        match self.u8()? {
-            0 => Ok(false),
-            1 => Ok(true),
-            other => Err(self.error(format!("{other} instead of 0 or 1"))),
-        }
-    }
-
+impl Reader<'_> {
     fn clock_offsets(&mut self) -> Result<BTreeMap<(u32, Writer), u64>, ShardMetadataError> {
         let mut offsets = BTreeMap::new();
         for _ in 0..self.u32()? {
@@ -425,27 +399,6 @@ impl<'a> Reader<'a> {
             ends.push(v1::HistoryPoint { history: self.u64()?, count: self.u64()? });
         }
         Ok(v1::Ancestry { ends, forgotten })
-    }
-
-    fn take(&mut self, count: usize) -> Result<&'a [u8], ShardMetadataError> {
-        if self.rest.len() < count {
-            return Err(self.error("cut short"));
-        }
-        let (taken, rest) = self.rest.split_at(count);
-        self.rest = rest;
-        Ok(taken)
-    }
-
-    fn u8(&mut self) -> Result<u8, ShardMetadataError> {
-        Ok(self.take(1)?.get_u8())
-    }
-
-    fn u32(&mut self) -> Result<u32, ShardMetadataError> {
-        Ok(self.take(4)?.get_u32_le())
-    }
-
-    fn u64(&mut self) -> Result<u64, ShardMetadataError> {
-        Ok(self.take(8)?.get_u64_le())
     }
 
     fn sessions(&mut self, version: u8) -> Result<SessionTable, ShardMetadataError> {

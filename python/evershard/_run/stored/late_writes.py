@@ -26,7 +26,7 @@ class LateFences:
             return None
         native = self._cluster._connection()
         if self._last is None or self._last[:2] != (native, ticket):
-            self._last = (native, ticket, native.fence(f"{ticket}:late"))
+            self._last = (native, ticket, Fence(native, f"{ticket}:late"))
         return self._last[2]
 
     def release(self) -> None:
