@@ -17,7 +17,9 @@ SELECTION = {
     "device/check_resident.py": "a_step_moves_only_its_check_to_the_host an_overwritten_copy_is_not_fetched "
     "a_tick_keeps_a_scaler_without_a_wait[False]",
     "device/check_rules.py": "",
-    "device/check_pools.py": "",
+    "device/check_pools.py": "the_bits_do_not_depend_on_memory_or_commits[4] "
+    "a_step_between_commits_moves_no_row_and_costs_the_same_for_any_number_of_tables "
+    "a_scaler_skips_the_step_with_an_infinite_row ids_on_the_device_take_one_wait_for_all_tables[computed]",
     "device/check_retrieval.py": "",
     "device/check_repeatable.py": "",
     "device/check_streams.py": "",
@@ -40,6 +42,7 @@ LONG_SELECTION = {
     "device/check_quantized.py": "",
     "device/check_lightning_scaler.py": "",
     "device/check_resident.py": "",
+    "device/check_pools.py": "",
 }
 #: The simulated device has neither sparse nor complex tensors. ``options1`` has ``sparse=True``.
 EXCLUDED = "not (options1 or complex or imaginary or rotations)"
