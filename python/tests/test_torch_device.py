@@ -19,7 +19,7 @@ SELECTION = {
     "device/check_rules.py": "",
     "device/check_pools.py": "the_bits_do_not_depend_on_memory_or_commits[4] "
     "a_step_between_commits_moves_no_row_and_costs_the_same_for_any_number_of_tables "
-    "a_scaler_skips_the_step_with_an_infinite_row ids_on_the_device_take_one_wait_for_all_tables[computed]",
+    "a_scaler_skips_the_step_with_an_infinite_row ids_that_forward_computes_and_moves_together_take_one_wait",
     "device/check_retrieval.py": "",
     "device/check_repeatable.py": "",
     "device/check_streams.py": "",

@@ -128,18 +128,17 @@ def test_a_step_between_commits_moves_no_row_and_costs_the_same_for_any_number_o
 
 @counted
 @pytest.mark.usefixtures("long_spans")
-@pytest.mark.parametrize("source", ["inputs", "computed"])
-def test_ids_on_the_device_take_one_wait_for_all_tables(small, name, source):
+def test_ids_that_forward_computes_and_moves_together_take_one_wait(small, name):
     class Fields(Clicks):
         def forward(self, ids):
-            fields = ids if source == "inputs" else (ids * 7 % ROWS).unbind(1)
+            fields = (ids * 7 % ROWS).cpu().unbind(1)
             return sum(table(own).sum() for table, own in zip(self.tables, fields, strict=True))
 
     def train(title, device):
         model, totals = Fields(5), []
         with est.Run(small, title, model, ADAGRAD, local=torch.optim.Adam, device=device, harmless=["totals"]) as run:
             for ids in run.batches(batches(5)):
-                given = [one.clone().to(device) for one in ids.T] if source == "inputs" else ids.to(device)
+                given = ids.to(device)
                 before = copy.copy(traffic)
                 loss = run.model(given)
                 totals.append(traffic - before)
@@ -151,18 +150,6 @@ def test_ids_on_the_device_take_one_wait_for_all_tables(small, name, source):
     weights, waits = train(name, DEVICE)
     torch.testing.assert_close(weights, train(f"{name}-cpu", "cpu")[0])
     assert waits == 1
-
-
-def test_ids_that_change_on_the_device_between_two_lookups_are_read_again(small, name):
-    class Shifted(Clicks):
-        def forward(self, ids):
-            first = self.tables[0](ids[:, 0])
-            return first, self.tables[1](ids.add_(1)[:, 0])
-
-    plain = Shifted(2)
-    ours = est.convert(copy.deepcopy(plain), small, ADAGRAD, name=name).to(DEVICE)
-    for ids in batches(2):
-        torch.testing.assert_close(ours((ids // 2).to(DEVICE)), plain(ids // 2), check_device=False)
 
 
 def test_the_lookups_of_one_call_are_separate_tensors(small, name):

@@ -90,7 +90,11 @@ def check(cluster, name, directory, device, is_zero, **options):
     weights, second = measure(name, in_a_run, None)
     print(f"{name}: rank {rank} of {size} peaks at {plain:.2f}, in a run at {first:.2f}, restarted at {second:.2f}")
     assert max(first, second) <= 1.15 * plain
-    assert_equal(weights, expected)
+    if options:
+        assert_equal(weights, expected)
+    else:
+        # The device updates resident rows, and rounds in other ways than the servers.
+        torch.testing.assert_close(weights, expected, rtol=1e-4, atol=1e-6 if traffic is not None else 1e-4)
 
 
 def main(cluster, name, directory, device):

@@ -5,7 +5,7 @@ removes repeated ids, `pool` makes outputs from rows, and `sum_gradients` does t
 on an accelerator, `Pools` has its rows there, and `Placed` their gradients.
 """
 
-from evershard._torch.device import bus, readback, repeatable, streams
+from evershard._torch.device import bus, repeatable, streams
 from evershard._torch.device.blocks import Ids, Part, Placed, matrices, sum_by_id
 from evershard._torch.device.bus import Download, Event, Shipment, download, module_of, upload
 from evershard._torch.device.device_generators import DeviceGenerator, generators_of

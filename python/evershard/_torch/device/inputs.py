@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from evershard._torch.device import readback
+from evershard._torch.device.bus import download
 
 NESTING_MAX = 6
 #: A batch may refer to its whole dataset. These limit the values that are visited in one container, and in all.
@@ -171,7 +171,7 @@ def _could_be_ids(value: Any) -> bool:
 def _as_ids(values: list[Any]) -> list[np.ndarray]:
     """Those that are on a device share one copy."""
     remote = [one for one in values if type(one) is torch.Tensor and not one.is_cpu]
-    read = dict(zip(map(id, remote), readback.read(remote))) if remote else {}
+    read = dict(zip(map(id, remote), download(remote))) if remote else {}
     return [_flat_ids(read.get(id(one), one)) for one in values]
 
 

@@ -23,7 +23,7 @@ import torch
 from torch import nn
 
 from evershard._torch.compat.private import eager, is_under_compile, untraced
-from evershard._torch.device import Distinct, Operands, Outputs, Path, gather, readback
+from evershard._torch.device import Distinct, Operands, Outputs, Path, gather
 from evershard._torch.grad import Tracked, absent, hand_over, is_spawning, track_together
 from evershard._torch.layers import compiled_layers, evaluation
 from evershard._torch.pull import Key, Plan, Prediction, Step, ahead, key_of, state_without_wrappers
@@ -224,8 +224,6 @@ def _depth(owner: Lookahead) -> int:
 @eager
 def _enter(owner: Lookahead, arguments: tuple) -> None:
     with Span("lookup"):
-        if not _state.calls:
-            readback.begin()
         prediction = Prediction(arguments, owner.plan, ahead.batch_prediction())
         _state.calls.append((owner, prediction))
         wanted, pulled, outputs = list(prediction.expected()), _state.pulled, _state.outputs
@@ -247,7 +245,6 @@ def _leave(caller: Lookahead, depth: int) -> None:
         caller.operands, _state.operands = _state.operands.used, None
     del _state.calls[depth:]
     if not depth:
-        readback.end()
         _state.pulled.clear()
         _state.prepared.clear()
         _state.outputs.clear()

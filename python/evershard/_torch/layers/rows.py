@@ -21,7 +21,7 @@ from evershard.definitions import FTRL, Normal
 from evershard.errors import Conflict, InvalidArgument, UnknownTable
 from evershard.table import _checked_bound
 from evershard._torch.grad import Request, Handle, NO_CONTEXT, Member, is_spawning
-from evershard._torch.device import readback, Distinct, Placement, Pooling
+from evershard._torch.device import download, Distinct, Placement, Pooling
 from evershard._torch.tables import keyed_rows, plain_integer, upload
 from evershard._torch.layers.weight import TableWeight
 from evershard.job import fenced_writes, require_current, step_of
@@ -86,7 +86,7 @@ def ids_of(ids: Any) -> Tuple[np.ndarray, Tuple[int, ...]]:
         return array.ravel(), array.shape
     if torch.jit.is_tracing() or isinstance(ids, fx.Proxy) or type(ids).__name__ in ("FakeTensor", "FunctionalTensor"):
         raise RuntimeError(_NO_TRACING)
-    array = readback.values_of(ids).numpy() if isinstance(ids, torch.Tensor) else np.asarray(ids)
+    array = download([ids])[0].detach().numpy() if isinstance(ids, torch.Tensor) else np.asarray(ids)
     if array.dtype.kind not in "iu" and array.size:
         raise TypeError(f"ids must be integers, not {array.dtype}")
     if array.dtype == np.uint64:
