@@ -54,6 +54,7 @@ nav:
       - reference/performance.md
       - reference/python-torch.md
       - reference/run-details.md
+      - reference/stepwise.md
       - reference/building-blocks.md
       - reference/python.md
       - reference/cli.md
