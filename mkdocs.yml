@@ -55,6 +55,7 @@ nav:
       - reference/python-torch.md
       - reference/run-details.md
       - reference/stepwise.md
+      - reference/checkpoint-details.md
       - reference/building-blocks.md
       - reference/python.md
       - reference/cli.md

@@ -4,6 +4,7 @@ import importlib.util
 import os
 import re
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,7 @@ import evershard.torch as est
 
 ROOT = Path(__file__).resolve().parents[2]
 GUIDES = ROOT / "docs/guide"
+PORTED = ROOT / "examples/ported.py"
 # These have tests of their own.
 ELSEWHERE = {"pytorch", "tutorial", "gpu", "grpc", "long-run"}
 # Importing one of these would change the later tests of this process.
@@ -35,11 +37,18 @@ def run_blocks(codes, names):
 
 @pytest.fixture(scope="module")
 def ported(binary):
-    """The names of the porting guide's first example, on which the other guides build."""
-    names = {}
-    exec(blocks(GUIDES / "pytorch.md")[0], names)
-    with names["cluster"]:
-        yield names
+    """The names of examples/ported.py, which the guides import."""
+    spec = importlib.util.spec_from_file_location("ported", PORTED)
+    module = importlib.util.module_from_spec(spec)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setitem(sys.modules, "ported", module)
+        spec.loader.exec_module(module)
+        with module.cluster:
+            yield vars(module)
+
+
+def test_the_porting_guide_shows_the_example():
+    assert PORTED.read_text().partition('"""\n\n')[2] == blocks(GUIDES / "pytorch.md")[0]
 
 
 def test_the_rest_of_the_porting_guide(ported):
