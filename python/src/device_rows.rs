@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use evershard::Table;
 use evershard::resident::device::{self, Lookup, Width};
 use evershard_proto::precision::Precision;
 use numpy::{Element, PyArray1, PyReadonlyArray1};
@@ -11,7 +12,7 @@ use crate::errors::exception;
 use crate::parts::{Floats, Ids};
 use crate::process_bound::ProcessBound;
 use crate::resident::ResidentRows;
-use crate::runtime::wait;
+use crate::runtime::{runtime, wait};
 use crate::table_handle::TableHandle;
 
 type Array<'py, T> = Bound<'py, PyArray1<T>>;
@@ -23,6 +24,30 @@ type Columns<'py> =
     (Array<'py, i64>, Array<'py, i32>, Array<'py, f32>, Array<'py, i64>, Array<'py, i64>, Array<'py, i64>);
 type Update<'py> = (Kernel, Columns<'py>);
 type Cleaned<'py> = (u32, Array<'py, u64>, Array<'py, u32>, Array<'py, f32>);
+type CaughtUp<'py> = (Vec<Arrivals<'py>>, Vec<Update<'py>>, (u64, u64), usize);
+type LookupItem<'py> = (Py<TableHandle>, Ids<'py>, Option<PyReadonlyArray1<'py, i64>>);
+type PushedItem<'py> = (Py<TableHandle>, Ids<'py>, usize);
+
+fn lookups<'a>(items: &'a [LookupItem<'_>]) -> PyResult<Vec<Lookup<'a>>> {
+    let mut lookups = Vec::with_capacity(items.len());
+    for (table, ids, inverse) in items {
+        let inverse = inverse.as_ref().map(PyReadonlyArray1::as_slice).transpose()?;
+        lookups.push(Lookup { table: table.get().table()?, ids: ids.as_slice()?, inverse });
+    }
+    Ok(lookups)
+}
+
+fn pushes<'a>(items: &'a [PushedItem<'_>]) -> PyResult<Vec<(&'a Table, &'a [u64], usize)>> {
+    let mut pushed = Vec::with_capacity(items.len());
+    for (table, ids, first) in items {
+        pushed.push((table.get().table()?, ids.as_slice()?, *first));
+    }
+    Ok(pushed)
+}
+
+fn gathers(py: Python<'_>, pools: Vec<device::Gather>) -> Vec<Gather<'_>> {
+    pools.into_iter().map(|it| (sizes(it.width), array(py, it.places), it.sizes, it.lookups)).collect()
+}
 
 fn array<T: Element>(py: Python<'_>, values: Vec<T>) -> Array<'_, T> {
     PyArray1::from_vec(py, values)
@@ -82,16 +107,38 @@ impl DeviceDirectory {
     fn locate<'py>(
         &self,
         py: Python<'py>,
-        items: Vec<(Py<TableHandle>, Ids<'py>, Option<PyReadonlyArray1<'py, i64>>)>,
+        items: Vec<LookupItem<'py>>,
     ) -> PyResult<Option<(Vec<Arrivals<'py>>, Vec<Gather<'py>>)>> {
-        let mut lookups = Vec::with_capacity(items.len());
-        for (table, ids, inverse) in &items {
-            let inverse = inverse.as_ref().map(PyReadonlyArray1::as_slice).transpose()?;
-            lookups.push(Lookup { table: table.get().table()?, ids: ids.as_slice()?, inverse });
-        }
+        let lookups = lookups(&items)?;
         let located = wait(py, self.rows()?.locate(&lookups))?.map_err(|error| exception(py, error))?;
-        let gather = |it: device::Gather| (sizes(it.width), array(py, it.places), it.sizes, it.lookups);
-        Ok(located.map(|(pools, gathers)| (arrivals(py, pools), gathers.into_iter().map(gather).collect())))
+        Ok(located.map(|(new, pools)| (arrivals(py, new), gathers(py, pools))))
+    }
+
+    fn locate_ahead<'py>(
+        &self,
+        py: Python<'py>,
+        items: Vec<LookupItem<'py>>,
+    ) -> PyResult<Option<(u64, Vec<Gather<'py>>)>> {
+        let lookups = lookups(&items)?;
+        let located = wait(py, self.rows()?.locate_ahead(&lookups))?.map_err(|error| exception(py, error))?;
+        Ok(located.map(|(call, pools)| (call, gathers(py, pools))))
+    }
+
+    fn begin_updates<'py>(&self, py: Python<'py>, items: Vec<PushedItem<'py>>, call: u64) -> PyResult<bool> {
+        let (rows, pushed, runtime) = (self.rows()?, pushes(&items)?, runtime()?);
+        let begin = || {
+            let _entered = runtime.enter();
+            rows.begin_updates(&pushed, call)
+        };
+        py.detach(begin).map_err(|error| exception(py, error))
+    }
+
+    fn catch_up<'py>(&self, py: Python<'py>) -> PyResult<CaughtUp<'py>> {
+        let rows = self.rows()?;
+        let taken = py.detach(|| rows.catch_up()).map_err(|error| exception(py, error))?;
+        let updates = taken.updates.into_iter().map(|one| update(py, one)).collect();
+        let calls = (taken.valid_calls.start, taken.valid_calls.end);
+        Ok((arrivals(py, taken.arrivals), updates, calls, taken.changed_bytes))
     }
 
     fn takes_as_they_are(&self, tables: Vec<Py<TableHandle>>) -> PyResult<bool> {
@@ -118,12 +165,9 @@ impl DeviceDirectory {
     fn plan_updates<'py>(
         &self,
         py: Python<'py>,
-        items: Vec<(Py<TableHandle>, Ids<'py>, usize)>,
+        items: Vec<PushedItem<'py>>,
     ) -> PyResult<(Vec<Arrivals<'py>>, Vec<Update<'py>>)> {
-        let mut pushed = Vec::with_capacity(items.len());
-        for (table, ids, first) in &items {
-            pushed.push((table.get().table()?, ids.as_slice()?, *first));
-        }
+        let pushed = pushes(&items)?;
         let (pools, updates) =
             wait(py, self.rows()?.plan_updates(&pushed))?.map_err(|error| exception(py, error))?;
         Ok((arrivals(py, pools), updates.into_iter().map(|one| update(py, one)).collect()))

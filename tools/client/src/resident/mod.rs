@@ -54,6 +54,14 @@ const PREFETCHES_MAX: usize = 16;
 /// How long [`ResidentRows::close`] waits for the hold to end.
 const CLOSE_WITHIN: Duration = Duration::from_secs(1);
 
+/// Which batch a call needs rows for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Batch {
+    Current,
+    /// Its call takes no hold, and no step waits for it yet.
+    Coming,
+}
+
 /// The resident rows of one worker.
 #[derive(Debug)]
 pub struct ResidentRows {
@@ -166,7 +174,7 @@ impl ResidentRows {
             return Ok(());
         }
         let trained = self.with_rows(&wanted, |state, found| {
-            state.open_step(&wanted, found)?;
+            state.open_step(&wanted)?;
             let work = BTreeMap::from_iter(
                 gradients.iter().zip(found).map(|(one, found)| (found.table, (one, found))),
             );
@@ -270,12 +278,21 @@ impl ResidentRows {
         wanted: &[(&Table, &[u64])],
         act: impl FnOnce(&mut State, &[Found]) -> T,
     ) -> Result<Option<T>, Error> {
+        self.with_rows_for(Batch::Current, wanted, act).await
+    }
+
+    async fn with_rows_for<T>(
+        &self,
+        batch: Batch,
+        wanted: &[(&Table, &[u64])],
+        act: impl FnOnce(&mut State, &[Found]) -> T,
+    ) -> Result<Option<T>, Error> {
         let shared = &self.shared;
         let wanted = wanted.iter().map(|(table, ids)| Ok((shared.number_of(table)?, *ids)));
         let wanted = wanted.collect::<Result<Vec<_>, Error>>()?;
         let mut has_waited = false;
         loop {
-            if shared.role != Role::Follower {
+            if shared.role != Role::Follower && batch == Batch::Current {
                 hold::ensure(shared).await?;
             } else if shared.change(|state| state.hold.is_none())? {
                 return Ok(None);
@@ -294,7 +311,7 @@ impl ResidentRows {
                     Err(load) => load,
                 }
             };
-            has_waited = true;
+            has_waited = batch == Batch::Current;
             if load.is_empty() {
                 // Other loads are bringing the rows, and each ends by its deadline.
                 let _ = changes.changed().await;

@@ -9,7 +9,8 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::cache::{Cache, Found};
+use super::cache::Cache;
+use super::device::Pushed;
 use super::threads::Threads;
 use crate::context::Inner;
 use crate::rates::Rates;
@@ -75,6 +76,8 @@ pub(super) struct State {
     pub(super) span_bytes_max: usize,
     /// The open step has changed rows.
     pub(super) has_open_step: bool,
+    /// Its updates on an accelerator, until the next holder of the lock plans them.
+    pub(super) unplanned: Option<Vec<Pushed>>,
     /// The number of the hold under which the rows were read.
     pub(super) hold: Option<u64>,
     /// That of the hold, until a step has made it out of date.
@@ -98,10 +101,10 @@ impl State {
     }
 
     /// Precedes the update of these tables, which a step may train only once.
-    pub(super) fn open_step(&mut self, wanted: &[(&Table, &[u64])], found: &[Found]) -> Result<(), Error> {
+    pub(super) fn open_step(&mut self, wanted: &[(&Table, &[u64])]) -> Result<(), Error> {
         let mut seen = BTreeSet::new();
-        for ((table, _), found) in wanted.iter().zip(found) {
-            if !seen.insert(found.table) || self.cache.has_trained(found.table, self.clock) {
+        for (table, _) in wanted {
+            if !seen.insert(table.number()) || self.cache.has_trained(table.number(), self.clock) {
                 let name = table.name();
                 return Err(Error::invalid(format!("resident table {name:?} was trained twice in one step")));
             }
@@ -177,6 +180,7 @@ impl Shared {
             cut_at: worker.clock(),
             span_bytes_max: usize::MAX,
             has_open_step: false,
+            unplanned: None,
             hold: None,
             grant: None,
             is_alone: role == Role::Alone,
@@ -218,12 +222,14 @@ impl Shared {
 
     /// For a change that nothing waits for.
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
+        let mut state = self.state.lock();
+        state.plan_begun_updates();
+        state
     }
 
     /// Wakes those who wait for the change.
     pub(super) fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> Result<T, Error> {
-        let mut state = self.state.lock();
+        let mut state = self.lock();
         if self.is_closed() {
             return Err(Error::Closed);
         }

@@ -6,19 +6,22 @@
 //!
 //! The accelerator has a copy of some of the host's rows. The host keeps every row's counts and notes current, but the floats of
 //! an updated row only arrive with a snapshot. The caller must:
-//! - make one call at a time, and carry out its result before the next;
+//! - make one call at a time, and carry out its result before the next, apart from those of `background`;
 //! - store each snapshot before it takes another;
 //! - store a snapshot before [`ResidentRows::lookup`], and never call [`ResidentRows::train`].
 
+mod background;
 mod places;
 mod snapshot;
 mod updates;
 
 use std::collections::BTreeMap;
 
+pub use self::background::CaughtUp;
 pub use self::places::Width;
 pub(super) use self::places::{NOWHERE, Places};
 pub use self::snapshot::Snapshot;
+pub(super) use self::updates::Pushed;
 pub use self::updates::{Cleaned, Kernel, Update};
 use super::ResidentRows;
 use super::cache::{Cache, Found};
@@ -92,23 +95,9 @@ impl ResidentRows {
     ) -> Result<Option<(Vec<Arrivals>, Vec<Gather>)>, Error> {
         let wanted = Vec::from_iter(lookups.iter().map(|lookup| (lookup.table, lookup.ids)));
         let locate = |state: &mut State, found: &[Found]| {
-            let (arrivals, placed) = place(&mut state.cache, found);
-            let mut gathers = Vec::from_iter(arrivals.iter().map(|pool| Gather {
-                width: pool.width,
-                lookups: Vec::new(),
-                sizes: Vec::new(),
-                places: Vec::new(),
-            }));
-            for (at, (lookup, (pool, places))) in lookups.iter().zip(placed).enumerate() {
-                let place_of = |at: &i64| places.get(*at as usize).copied().unwrap_or(NOWHERE);
-                match lookup.inverse {
-                    Some(inverse) => gathers[pool].add(at, inverse.iter().map(place_of)),
-                    None => gathers[pool].add(at, places.iter().copied()),
-                }
-            }
-            gathers.retain(|gather| !gather.lookups.is_empty());
+            let gathers = gathers_of(&mut state.cache, lookups, found);
             state.cache.trim();
-            (arrivals, gathers)
+            (state.cache.places.backlog.take_arrivals(), gathers)
         };
         self.with_rows(&wanted, locate).await
     }
@@ -141,8 +130,27 @@ impl ResidentRows {
     }
 }
 
-/// Returns the arrivals of each pool, and for each of `found` its pool and its places.
-fn place(cache: &mut Cache, found: &[Found]) -> (Vec<Arrivals>, Vec<(usize, Vec<u32>)>) {
+fn gathers_of(cache: &mut Cache, lookups: &[Lookup<'_>], found: &[Found]) -> Vec<Gather> {
+    let placed = place(cache, found);
+    let mut gathers = Vec::from_iter(cache.places.pools.iter().map(|pool| Gather {
+        width: pool.width,
+        lookups: Vec::new(),
+        sizes: Vec::new(),
+        places: Vec::new(),
+    }));
+    for (at, (lookup, (pool, places))) in lookups.iter().zip(placed).enumerate() {
+        let place_of = |at: &i64| places.get(*at as usize).copied().unwrap_or(NOWHERE);
+        match lookup.inverse {
+            Some(inverse) => gathers[pool].add(at, inverse.iter().map(place_of)),
+            None => gathers[pool].add(at, places.iter().copied()),
+        }
+    }
+    gathers.retain(|gather| !gather.lookups.is_empty());
+    gathers
+}
+
+/// Returns for each of `found` its pool and its places. The backlog gets the arrivals of each pool.
+fn place(cache: &mut Cache, found: &[Found]) -> Vec<(usize, Vec<u32>)> {
     let Cache { tables, places, .. } = cache;
     places.call += 1;
     // All rows count as used before any of them takes another's place.
@@ -161,7 +169,8 @@ fn place(cache: &mut Cache, found: &[Found]) -> (Vec<Arrivals>, Vec<(usize, Vec<
     for (arrivals, pool) in arrivals.iter_mut().zip(&places.pools) {
         arrivals.rows = pool.owners.len();
     }
-    (arrivals, placed)
+    places.backlog.arrivals.extend(arrivals);
+    placed
 }
 
 /// A row without a current copy gets [`NOWHERE`].

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use evershard_schema::TableSchema;
 
+use super::background::Backlog;
 use crate::resident::table_rows::TableRows;
 
 /// This place of each pool has zeros, and belongs to no row.
@@ -70,6 +71,9 @@ pub(in crate::resident) struct Places {
     /// In bytes. The rows of one call, and pinned ones, may exceed it.
     pub(super) capacity: usize,
     pub(super) call: u64,
+    /// The places that later calls have given still have their rows.
+    pub(super) outdated_call: u64,
+    pub(super) backlog: Backlog,
     /// The numbers of the next snapshot, and of the last one that was stored.
     pub(super) open: u64,
     pub(super) stored: u64,
@@ -77,12 +81,20 @@ pub(in crate::resident) struct Places {
 
 impl Places {
     pub(in crate::resident) fn new() -> Self {
-        Places { pools: Vec::new(), capacity: 0, call: 0, open: 1, stored: 0 }
+        Places {
+            pools: Vec::new(),
+            capacity: 0,
+            call: 0,
+            outdated_call: 0,
+            backlog: Backlog::default(),
+            open: 1,
+            stored: 0,
+        }
     }
 
     /// Forgets all rows.
     pub(in crate::resident) fn emptied(&self) -> Self {
-        Places { pools: Vec::new(), ..*self }
+        Places { pools: Vec::new(), outdated_call: self.call, backlog: Backlog::default(), ..*self }
     }
 
     /// The position of the table's pool, which the first call makes.
@@ -123,6 +135,7 @@ impl Places {
         if place != NOWHERE {
             let pool = self.pool_of(schema);
             let pool = &mut self.pools[pool];
+            self.outdated_call = self.outdated_call.max(pool.owners[place as usize].used_in);
             pool.occupy(place, 0, 0, 0);
             pool.free.push(place);
         }
@@ -139,7 +152,8 @@ impl Places {
             pool.owners.push(Owner::default());
             return pool.owners.len() as u32 - 1;
         };
-        let Owner { key, table, .. } = pool.owners[place];
+        let Owner { key, table, used_in, .. } = pool.owners[place];
+        self.outdated_call = self.outdated_call.max(used_in);
         if let Some(table) = tables.get_mut(&table)
             && let Some(slot) = table.slot_of(key)
         {

@@ -97,33 +97,61 @@ impl ResidentRows {
         &self,
         pushed: &[(&Table, &[u64], usize)],
     ) -> Result<(Vec<Arrivals>, Vec<Update>), Error> {
-        let pushed = Vec::from_iter(pushed.iter().filter(|(_, ids, _)| !ids.is_empty()));
-        let wanted = Vec::from_iter(pushed.iter().map(|(table, ids, _)| (*table, *ids)));
+        let (wanted, pushed) = Pushed::of_all(pushed);
         if wanted.is_empty() {
             return Ok(Default::default());
         }
-        let plan = |state: &mut State, found: &[Found]| {
-            state.open_step(&wanted, found)?;
-            let (arrivals, placed) = place(&mut state.cache, found);
-            let mut updates = Vec::new();
-            for ((&&(table, ids, first), found), (pool, places)) in pushed.iter().zip(found).zip(&placed) {
-                let content = table.content(Operation::Gradient, ids, &[], PushOptions::default());
-                let times = content.times.filter(|_| content.counts).unwrap_or_default();
-                let rate = state.rates.0.get(&found.table).map(|(_, lr)| *lr);
-                let step = TableStep { ids, times, first, found, pool: *pool, places };
-                step.plan(&mut state.cache, (state.clock, rate), &mut updates);
-            }
-            updates.retain(|update| !update.places.is_empty());
-            Ok((arrivals, updates))
+        let act = |state: &mut State, found: &[Found]| {
+            state.open_step(&wanted)?;
+            let updates = plan(state, &pushed, found);
+            Ok((state.cache.places.backlog.take_arrivals(), updates))
         };
-        let planned = self.with_rows(&wanted, plan).await?;
+        let planned = self.with_rows(&wanted, act).await?;
         planned.ok_or_else(|| Error::invalid("a worker must follow the first one before it trains"))?
     }
 }
 
+/// One table's part of a step.
+#[derive(Debug)]
+pub(in crate::resident) struct Pushed {
+    pub(super) table: u32,
+    pub(super) ids: Vec<u64>,
+    /// Empty if each id came once.
+    times: Vec<u32>,
+    /// The row of its first gradient.
+    first: usize,
+}
+
+type Wanted<'a> = Vec<(&'a Table, &'a [u64])>;
+
+impl Pushed {
+    /// Leaves out the tables without ids.
+    pub(super) fn of_all<'a>(pushed: &[(&'a Table, &'a [u64], usize)]) -> (Wanted<'a>, Vec<Self>) {
+        let own = |&(table, ids, first): &(&'a Table, &'a [u64], usize)| {
+            let content = table.content(Operation::Gradient, ids, &[], PushOptions::default());
+            let times = content.times.filter(|_| content.counts).unwrap_or_default().to_vec();
+            ((table, ids), Pushed { table: table.number(), ids: ids.to_vec(), times, first })
+        };
+        pushed.iter().filter(|(_, ids, _)| !ids.is_empty()).map(own).unzip()
+    }
+}
+
+/// Follows [`State::open_step`].
+pub(super) fn plan(state: &mut State, pushed: &[Pushed], found: &[Found]) -> Vec<Update> {
+    let placed = place(&mut state.cache, found);
+    let mut updates = Vec::new();
+    for ((pushed, found), (pool, places)) in pushed.iter().zip(found).zip(&placed) {
+        let rate = state.rates.0.get(&found.table).map(|(_, lr)| *lr);
+        let Pushed { ids, times, first, .. } = pushed;
+        let step = TableStep { ids, times, first: *first, found, pool: *pool, places };
+        step.plan(&mut state.cache, (state.clock, rate), &mut updates);
+    }
+    updates.retain(|update| !update.places.is_empty());
+    updates
+}
+
 struct TableStep<'a> {
     ids: &'a [u64],
-    /// Empty if each id came once.
     times: &'a [u32],
     first: usize,
     found: &'a Found,
@@ -179,6 +207,10 @@ impl TableStep<'_> {
             }
         }
         ages.expire(schema.rules());
+        // Only the next search for a row shows whether it has expired.
+        if ages.has_expired_any() {
+            places.outdated_call = places.call;
+        }
     }
 }
 
