@@ -28,7 +28,7 @@ const FILES: [&str; 22] = [
 ];
 
 /// Repeated fields that get a collection of `crate::persistent` instead of a `Vec`: the message, the field and its type.
-const PERSISTENT: [(&str, &str, &str); 12] = [
+const PERSISTENT: [(&str, &str, &str); 13] = [
     ("MetaState", "groups", "List<GroupPlacement>"),
     ("MetaState", "tables", "List<MetaTable>"),
     ("MetaState", "sessions", "List<MetaSession>"),
@@ -38,6 +38,7 @@ const PERSISTENT: [(&str, &str, &str); 12] = [
     ("MetaState", "launches", "List<Launch>"),
     ("MetaState", "recoveries", "List<Recovery>"),
     ("MetaState", "discarded", "List<SetAside>"),
+    ("MetaState", "forgettings", "List<Forgetting>"),
     ("Launch", "hosts", "Hosts"),
     ("JobData", "open", "Leases"),
     ("JobData", "forgotten", "Leases"),

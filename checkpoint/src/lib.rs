@@ -4,6 +4,7 @@
 //! - [`archive`]: the log behind the cuts, to replay a checkpoint to a later point.
 //! - [`reader`]: the rows of a table, merged over the links of each part. [`merge`] writes several links as one.
 //! - [`verify`], [`prune`], [`diff`], `export` and `follow` (a feature): what is done with whole checkpoints.
+//! - [`forget`]: rows that no reader may see any more. [`release`]: named checkpoints of one run, and channels that point to them.
 //! - [`newest`]: which checkpoint of a target has the newest state.
 //! - [`when`]: times, for people.
 //!
@@ -15,6 +16,7 @@ pub mod diff;
 pub mod export;
 #[cfg(feature = "export")]
 pub mod follow;
+pub mod forget;
 pub mod hash;
 pub mod manifest;
 pub mod merge;
@@ -22,6 +24,7 @@ pub mod name;
 pub mod newest;
 pub mod prune;
 pub mod reader;
+pub mod release;
 pub mod run;
 pub mod target;
 #[cfg(test)]

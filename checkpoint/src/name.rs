@@ -25,6 +25,11 @@ pub struct BadName {
 }
 
 impl CheckpointName {
+    /// One that no other has. `prefix` is a few lower-case letters.
+    pub(crate) fn random(prefix: &str) -> Self {
+        CheckpointName(format!("{prefix}-{}", uuid::Uuid::new_v4().simple()))
+    }
+
     /// As text.
     #[must_use]
     pub fn as_str(&self) -> &str {

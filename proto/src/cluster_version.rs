@@ -14,6 +14,8 @@ pub const CLUSTER_VERSION_RESIDENT_ROWS: u32 = 16;
 pub const CLUSTER_VERSION_HISTORIES: u32 = 16;
 /// The cluster version that adds the key for the text that runs store.
 pub const CLUSTER_VERSION_TEXT_KEY: u32 = 16;
+/// The cluster version that adds forgotten ids, releases, and the marks between a job's direct writes.
+pub const CLUSTER_VERSION_RELEASES: u32 = 16;
 /// The cluster version that adds unique names for checkpoint files, lines of descent, guarded tables, saturating 16-bit
 /// weights and the checksums of sessions.
 pub const CLUSTER_VERSION_SAFE_DEFAULTS: u32 = 15;

@@ -9,6 +9,7 @@ pub mod cluster_version;
 pub mod digest;
 pub mod encoding;
 pub mod failure;
+pub mod forgetting;
 #[cfg(test)]
 mod formats_test;
 pub mod job_state;

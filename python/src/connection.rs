@@ -466,6 +466,14 @@ impl Connection {
         self.run(py, evershard::runs::text_key(self.client.get()?, proposed))
     }
 
+    fn mark_writes(&self, py: Python<'_>, job: &str, epoch: u64, awaited_clock: u64) -> PyResult<()> {
+        self.run(py, evershard::runs::mark_writes(self.client.get()?, job, epoch, awaited_clock))
+    }
+
+    fn forgettings(&self, py: Python<'_>, table: &str, id: u64) -> PyResult<Vec<runs::Forgetting>> {
+        self.run(py, runs::forgettings(self.client.get()?, table, id))
+    }
+
     /// The number of a job, which a restore changes. 0 if there is none of that name.
     fn job_number(&self, py: Python<'_>, name: &str) -> PyResult<u64> {
         Ok(self.run(py, self.client.get()?.jobs(Some(name)))?.first().map_or(0, |job| job.number))

@@ -87,6 +87,17 @@ impl ResidentRows {
         wait(py, self.0.get()?.train(&pushed))?.map_err(|error| exception(py, error))
     }
 
+    #[getter]
+    fn has_open_step(&self, py: Python<'_>) -> PyResult<bool> {
+        let rows = self.0.get()?;
+        Ok(py.detach(|| rows.has_open_step()))
+    }
+
+    fn assign(&self, py: Python<'_>, table: &TableHandle, ids: Ids<'_>, weights: Floats<'_>) -> PyResult<()> {
+        let assigned = self.0.get()?.assign(table.table()?, ids.as_slice()?, weights.as_slice()?);
+        wait(py, assigned)?.map_err(|error| exception(py, error))
+    }
+
     fn tick(&self, py: Python<'_>) -> PyResult<()> {
         let rows = self.0.get()?;
         py.detach(|| rows.tick()).map_err(|error| exception(py, error))

@@ -30,3 +30,15 @@ pub(crate) async fn discarded(client: &Client) -> Result<Vec<(String, u64, u64)>
     let kept = runs::list_kept(client).await?;
     Ok(kept.discarded.into_iter().map(|run| (run.name, run.step, run.bytes)).collect())
 }
+
+pub(crate) type Forgetting = (u64, bool, Vec<u8>);
+
+/// The id of each record that covers the table, and whether it is finished. Unless `id` is 0, only that one, with the bytes of its ids.
+pub(crate) async fn forgettings(client: &Client, table: &str, id: u64) -> Result<Vec<Forgetting>, Error> {
+    let listed = evershard::runs::list_forgettings(client, table, id).await?;
+    Ok(listed
+        .forgettings
+        .into_iter()
+        .map(|record| (record.id, record.is_finished, record.ids.into()))
+        .collect())
+}

@@ -265,6 +265,9 @@ fn commands() -> Vec<Command> {
             ..Default::default()
         }),
         Command::ForgetRecovery(7),
+        Command::MarkWrites(v1::MarkWritesRequest { job: "j".into(), epoch: 1, awaited_clock: 1 }),
+        Command::RecordForgetting(v1::Forgetting { id: 7, ids: vec![0; 8].into(), ..Default::default() }),
+        Command::FinishForgetting(v1::Forgetting { id: 7, ..Default::default() }),
         Command::ProposeTextKey(vec![7; 32].into()),
         Command::SwapRun(v1::SwapRun {
             name: "j".into(),

@@ -15,6 +15,7 @@ pub mod cluster_schedule;
 pub mod cluster_version;
 pub mod decisions;
 pub mod discarded;
+pub mod forgettings;
 #[cfg(test)]
 mod fuzz;
 pub mod guards;
@@ -52,6 +53,7 @@ pub mod table_restore;
 pub mod targets;
 pub mod testing;
 pub mod text_key;
+pub mod write_marks;
 
 pub use machine::MetaMachine;
 pub use record::{MetaRecord, MetaRecordError};

@@ -56,6 +56,9 @@ pub fn apply(state: &mut MetaState, command: MetaCommand) -> MetaOutcome {
             MetaOutcome::default()
         }
         Command::ProposeTextKey(key) => super::text_key::apply_propose(state, key),
+        Command::MarkWrites(mark) => super::write_marks::apply(state, &mark),
+        Command::RecordForgetting(record) => super::forgettings::apply_record(state, record),
+        Command::FinishForgetting(record) => super::forgettings::apply_finish(state, &record),
         Command::RecordLine(line) => super::lines::apply_record(state, line),
         Command::KeepRecovery(new) => super::recoveries::apply_keep(state, new),
         Command::RecordRecoveryPoint(recorded) => super::recoveries::apply_point(state, recorded),

@@ -1,4 +1,5 @@
-//! The URLs to which the cluster has written checkpoints. Any of those may need the archived log.
+//! The URLs to which the cluster has written checkpoints, or from which it has restored one. Any of those may need the archived
+//! log, and may have the rows of ids that are forgotten later.
 
 use evershard_proto::v1::{MetaOutcome, MetaState};
 

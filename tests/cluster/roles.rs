@@ -26,11 +26,13 @@ use crate::support::{Options, PATIENCE};
 const READ: &str = "AdminService/GetRouting AdminService/GetNodeStatus AdminService/GetNonFinite ClusterService/AwaitFailover
     ClusterService/GetPlacement JobService/ListJobs LinkService/Probe LinkService/Tunnel MonitorService/GetActivity
     ParameterService/Pull ParameterService/Exchange LocalStateService/ReadLocalState MirrorService/ListMirrors
-    NamespaceService/ListNamespaces RunService/ListKept SearchService/SearchShard TableService/TopK TableService/Pull ServerReflection/ServerReflectionInfo";
+    NamespaceService/ListNamespaces RunService/ListKept RunService/ListForgettings
+    SearchService/SearchShard TableService/TopK TableService/Pull ServerReflection/ServerReflectionInfo";
 const ADMIN: &str = "AdminService/InitCluster AdminService/DropTable AdminService/Scrub AdminService/TransferLeader
     AdminService/RaiseVersion AdminService/UnsafeRecover CheckpointService/RestoreCheckpoint CheckpointService/ReplayCheckpoint
     CheckpointService/GetReach CheckpointService/ClusterSchedule CheckpointService/RewindJob CheckpointService/ForkJob
-    ClusterService/ChangePlacement NamespaceService/SetQuota RunService/SwapRun RunService/RemoveDiscardedRun";
+    ClusterService/ChangePlacement NamespaceService/SetQuota RunService/SwapRun RunService/RemoveDiscardedRun RunService/Forget
+    RunService/FinishForgetting";
 /// What the admin of a namespace may not call.
 const CLUSTER_WIDE: &str = "AdminService/InitCluster AdminService/Scrub AdminService/TransferLeader AdminService/RaiseVersion
     AdminService/UnsafeRecover ClusterService/ChangePlacement NamespaceService/SetQuota MonitorService/GetActivity

@@ -134,7 +134,8 @@ pub async fn trim_for(
     for scope in &scopes {
         for name in manifest_names(scope).await? {
             match scope.get_manifest(&name).await {
-                Ok(content) if is_served(scope, &content) => add(&content),
+                // A release stays for good, and would keep the log since then.
+                Ok(content) if content.release.is_none() && is_served(scope, &content) => add(&content),
                 Ok(_) => {}
                 Err(error) if error.is_no_checkpoint() => {}
                 Err(error) => return Err(error.into()),

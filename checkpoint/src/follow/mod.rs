@@ -1,20 +1,21 @@
-//! Brings a copy of the tables to the newest checkpoint of a target.
+//! Brings a copy of the tables to the newest checkpoint of a target, or to the release of a channel.
 //!
 //! A copy stores a [`Token`]. If a checkpoint's deltas reach back to it, only the rows that changed since are read, and the
-//! checkpoints in between need not exist. Otherwise a table is sent whole.
+//! checkpoints in between need not exist. The same holds for a return to an earlier release (`back`). Otherwise a table is sent whole.
 //!
 //! Invariants:
 //! - the token is saved before the first change and after the last, so a copy can be interrupted anywhere;
 //! - changes set and remove rows, so they can be repeated.
 
+mod back;
 mod index;
+mod source;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod token;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Instant;
 
 use evershard_proto::cluster_version::CLUSTER_VERSION_IDENTITY;
 use evershard_proto::key::id_of;
@@ -26,9 +27,10 @@ use evershard_proto::v1::{LocalStates, TableDefinition};
 use prost::Message;
 
 use crate::manifest::{Content, TableEntry};
-use crate::newest::Newest;
+use crate::name::CheckpointName;
 use crate::reader::{Batch, Position, Selection, TableRows};
 use crate::target::{Target, TargetError};
+use source::Source;
 pub use token::{BadToken, Token};
 
 /// Rows are passed on once they have this many bytes.
@@ -92,7 +94,7 @@ pub fn followed(content: &Content) -> impl Iterator<Item = &TableEntry> {
 #[derive(Debug)]
 pub struct Feed {
     target: Target,
-    newest: Newest,
+    source: Source,
 }
 
 /// One run of [`Feed::advance`].
@@ -103,13 +105,27 @@ struct Pass<'a, S> {
     first: Position,
     /// The checkpoint that it reads.
     content: Arc<Content>,
+    /// If the copy goes back: the release that it leaves.
+    ahead: Option<Content>,
 }
 
 impl Feed {
     /// Reads nothing yet.
     #[must_use]
     pub fn new(target: Target) -> Self {
-        Feed { target, newest: Newest::default() }
+        Feed { target, source: Source::new(None) }
+    }
+
+    /// One that has only the releases to which a channel points, and of those only the tables of their run.
+    #[must_use]
+    pub fn of_channel(target: Target, channel: CheckpointName) -> Self {
+        Feed { target, source: Source::new(Some(channel)) }
+    }
+
+    /// Whether [`Feed::advance`] would apply this checkpoint. A channel may point to a release of any cluster.
+    #[must_use]
+    pub fn accepts(&self, token: &Token, content: &Content) -> bool {
+        self.source.is_channel() || token.accepts(content)
     }
 
     /// Where the checkpoints are.
@@ -118,16 +134,16 @@ impl Feed {
         self.target.url()
     }
 
-    /// The newest checkpoint. See [`Newest::poll`].
+    /// The newest checkpoint or the channel's release, without its forgotten rows.
     ///
     /// # Errors
     /// The store fails, or a manifest that may be the newest cannot be read.
     pub async fn newest(&mut self) -> Result<Option<Arc<Content>>, TargetError> {
-        self.newest.poll(&self.target, Instant::now()).await
+        self.source.poll(&self.target).await
     }
 
     /// Applies a checkpoint. If that is pruned meanwhile, it continues with a newer one, and the token is then at neither.
-    /// One that the token does not [accept](Token::accepts) changes nothing, and is left out from now on.
+    /// One that it does not [accept](Feed::accepts) changes nothing, and is left out from now on.
     ///
     /// # Errors
     /// Of the target or the sink. The last token that was saved stays valid.
@@ -137,18 +153,22 @@ impl Feed {
         content: &Arc<Content>,
         sink: &mut S,
     ) -> Result<(), S::Error> {
-        if !token.accepts(content) {
-            self.newest.skip(&content.name);
+        if !self.accepts(token, content) {
+            self.source.skip(&content.name);
             return Ok(());
         }
         token.source = Some((content.line(), content.maker()));
-        let is_ahead = token.applying.as_ref().is_some_and(|applying| !applying.leads_to(content));
+        let ahead =
+            if self.source.is_channel() { back::prepare(&self.target, token, content).await? } else { None };
+        // Its deltas have the keys of all rows that may differ.
+        let furthest = ahead.as_ref().unwrap_or(content);
+        let is_ahead = token.applying.as_ref().is_some_and(|applying| !applying.leads_to(furthest));
         let names = BTreeSet::from_iter(followed(content).map(|table| &table.name));
         let gone = Vec::from_iter(token.tables.keys().filter(|name| !names.contains(name)).cloned());
         token.keep_intact(|name| !is_ahead && !gone.iter().any(|gone| gone == name));
         for table in followed(content) {
             let has_deltas =
-                TableRows::changes(&self.target, content, table.number, &token.done, 0..=u64::MAX).is_some();
+                TableRows::changes(&self.target, furthest, table.number, &token.done, 0..=u64::MAX).is_some();
             token
                 .tables
                 .entry(table.name.clone())
@@ -156,20 +176,23 @@ impl Feed {
                 .take_if(|known| *known != table.number || !has_deltas);
         }
         let first = Position::of(content);
-        token.applying = Some(first.clone());
+        token.applying = Some(Position::of(furthest));
+        token.release = furthest.release.as_ref().map(|_| furthest.name.clone());
         sink.save(token, content).await?;
         for name in &gone {
             sink.drop_table(name).await?;
         }
-        let mut pass = Pass { token, sink, first, content: Arc::clone(content) };
+        let mut pass = Pass { token, sink, first, content: Arc::clone(content), ahead };
         let mut tables = std::collections::BTreeMap::new();
         for table in followed(content) {
             let is_intact = self.send(&mut pass, table).await?;
             tables.insert(table.name.clone(), is_intact.then_some(table.number));
         }
-        let Pass { token, sink, first, .. } = pass;
-        let applying = token.applying.take().filter(|last| *last != first);
-        *token = Token { done: first, applying, tables, source: token.source.take() };
+        let Pass { token, sink, first, content: last, ahead } = pass;
+        let applying = token.applying.take().filter(|applying| *applying != first && ahead.is_none());
+        let release = last.release.as_ref().map(|_| last.name.clone());
+        let hidden_by = content.forgotten.hidden_by;
+        *token = Token { done: first, applying, tables, source: token.source.take(), release, hidden_by };
         sink.save(token, content).await
     }
 
@@ -182,20 +205,34 @@ impl Feed {
         let (mut batch, mut changes) = (Batch::default(), Changes::default());
         let index_id = Note::Index.ids().start;
         let mut index = self.index(pass, table).await?;
-        let mut rows = self.rows(pass, table, is_whole, 0)?;
-        let mut next_key = Some(0);
-        while let Some(from) = next_key {
+        let hidden = pass.content.forgotten.hidden_in(number);
+        if !is_whole && pass.token.hidden_by != pass.content.forgotten.hidden_by {
+            for keys in hidden.chunks(CHANGES_BYTES / size_of::<u64>()) {
+                let removed = keys.iter().map(|key| id_of(number, *key)).collect();
+                pass.sink.apply(Changes { removed, ..Changes::default() }).await?;
+            }
+        }
+        let mut next = None;
+        if let Some(ahead) = pass.ahead.as_ref().filter(|_| !is_whole) {
+            let changed = TableRows::changes(&self.target, ahead, number, &pass.token.done, 0..=u64::MAX);
+            let changed = changed.ok_or_else(|| self.contradiction(ahead, table, &"it was cleared"))?;
+            let skipped = index.is_some().then_some(index_id);
+            back::send(&self.target, &pass.content, number, changed, skipped, pass.sink).await?;
+        } else {
+            next = Some((self.rows(pass, table, is_whole, 0)?, 0));
+        }
+        while let Some((mut rows, from)) = next.take() {
             match rows.next_batch(&mut batch).await {
                 Ok(true) => {}
                 Ok(false) => break,
                 Err(error) => {
                     self.move_on(pass, error).await?;
-                    rows = self.rows(pass, table, is_whole, from)?;
+                    next = Some((self.rows(pass, table, is_whole, from)?, from));
                     continue;
                 }
             }
+            next = batch.rows().last().and_then(|row| row.key.checked_add(1)).map(|from| (rows, from));
             for row in batch.rows() {
-                next_key = row.key.checked_add(1);
                 if !row.head.is_live() {
                     changes.removed.push(id_of(number, row.key));
                 } else if row.weights != dim {
@@ -220,8 +257,9 @@ impl Feed {
             changes.push::<S>(index_id, &index, dim, 0);
             pass.sink.apply(changes).await?;
         }
-        let is_of_first = pass.token.applying.as_ref() == Some(&pass.first);
-        pass.sink.end(is_of_first.then_some(table.rows)).await
+        let is_of_first = Position::of(&pass.content) == pass.first;
+        // The manifest's count may include hidden rows.
+        pass.sink.end((is_of_first && hidden.is_empty()).then_some(table.rows)).await
     }
 
     async fn index<S: Sink>(
@@ -260,7 +298,7 @@ impl Feed {
     /// Continues with the newest checkpoint after a prune has taken a file. A long copy would otherwise never end.
     async fn move_on<S: Sink>(&mut self, pass: &mut Pass<'_, S>, error: TargetError) -> Result<(), S::Error> {
         // Rows of a damaged file may have been sent before its hash was checked.
-        if !matches!(error, TargetError::Missing { .. }) {
+        if !matches!(error, TargetError::Missing { .. }) || self.source.is_channel() {
             return Err(error.into());
         }
         let at = Position::of(&pass.content);

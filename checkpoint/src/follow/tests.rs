@@ -11,11 +11,12 @@ use crate::manifest::{Link, LinkKind, ShardEntry};
 use crate::merge::merge;
 use crate::run::{RowHead, RunWriter};
 use crate::testing::{SHAPE, TABLE, content_of, directory};
+use crate::verify::verify;
 
 /// A shard, and its last checkpoint.
-struct Source {
+pub(crate) struct Source {
     target: Target,
-    content: Content,
+    pub(crate) content: Content,
     /// By key: the version, and the value unless it was removed.
     records: BTreeMap<u64, (u64, Option<f32>)>,
     index: u64,
@@ -23,7 +24,7 @@ struct Source {
 }
 
 impl Source {
-    async fn new(target: &Target) -> Self {
+    pub(crate) async fn new(target: &Target) -> Self {
         let content = content_of(target, "c0", 0, Vec::new()).await.unwrap();
         Source {
             target: target.clone(),
@@ -38,17 +39,17 @@ impl Source {
         &mut self.content.shards[0]
     }
 
-    fn rows(&self) -> BTreeMap<u64, f32> {
+    pub(crate) fn rows(&self) -> BTreeMap<u64, f32> {
         self.records.iter().filter_map(|(key, (_, value))| Some((id_of(TABLE, *key), (*value)?))).collect()
     }
 
-    fn write(&mut self, id: u64, value: Option<f32>) {
+    pub(crate) fn write(&mut self, id: u64, value: Option<f32>) {
         self.index += 1;
         self.records.insert(key_of(TABLE, id), (self.index, value));
     }
 
     /// The half has all keys. Its log starts again, and it has marked what changed since the last checkpoint.
-    fn split(&mut self) {
+    pub(crate) fn split(&mut self) {
         let (group, cut) = (self.shard().group, self.shard().cut);
         self.shard().links.iter_mut().for_each(|link| link.group = link.group.or(Some(group)));
         (self.shard().group, self.shard().cut, self.index) = (group + 1, 1, 2);
@@ -56,7 +57,7 @@ impl Source {
     }
 
     /// Merges the last `count` links, as far as they can be.
-    async fn merge(&mut self, count: usize) {
+    pub(crate) async fn merge(&mut self, count: usize) {
         let (target, shard) = (self.target.clone(), self.shard());
         let start = shard.links.len().saturating_sub(count);
         let links = shard.links[start..].to_vec();
@@ -67,7 +68,7 @@ impl Source {
         }
     }
 
-    async fn checkpoint(&mut self) -> Arc<Content> {
+    pub(crate) async fn checkpoint(&mut self) -> Arc<Content> {
         let (above, mut runs) = (self.shard().cut, Vec::new());
         let changed = Vec::from_iter(self.records.iter().filter(|(_, (version, _))| *version > above));
         for some in changed.chunks(3) {
@@ -87,24 +88,30 @@ impl Source {
         self.content.created_ms += 1;
         self.content.name = format!("c{}", self.content.created_ms).parse().unwrap();
         self.content.bytes_total = self.content.sum_of_bytes();
+        let verified = verify(&self.target, &self.content, |_| ()).await;
+        self.content.tables[0].digest.clone_from(&verified.tables[0].digest);
         self.target.finish(&self.content).await.unwrap();
         Arc::new(self.content.clone())
     }
 }
 
 #[derive(Default)]
-struct Copy {
-    rows: BTreeMap<u64, f32>,
+pub(crate) struct Copy {
+    pub(crate) rows: BTreeMap<u64, f32>,
     saved: String,
     /// Of the last pass.
-    is_whole: bool,
-    received: usize,
+    pub(crate) is_whole: bool,
+    pub(crate) received: usize,
     /// It fails after its rows, and before its token.
-    is_interrupted: bool,
+    pub(crate) is_interrupted: bool,
 }
 
 impl Copy {
-    async fn follow(&mut self, feed: &mut Feed, content: &Arc<Content>) -> Result<bool, Option<TargetError>> {
+    pub(crate) async fn follow(
+        &mut self,
+        feed: &mut Feed,
+        content: &Arc<Content>,
+    ) -> Result<bool, Option<TargetError>> {
         let mut token = self.saved.parse().unwrap_or_default();
         feed.advance(&mut token, content, self).await?;
         Ok(token.is_at(content))

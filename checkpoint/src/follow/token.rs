@@ -13,6 +13,7 @@ use flate2::write::ZlibEncoder;
 use serde::{Deserialize, Serialize};
 
 use crate::manifest::Content;
+use crate::name::CheckpointName;
 use crate::reader::Position;
 
 /// Begins a token, and names its format.
@@ -29,6 +30,17 @@ pub struct Token {
     /// The [line](Content::line) and the [maker](Content::maker) of the last checkpoint. `None`: any source is accepted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) source: Option<(String, String)>,
+    /// The name of `applying`, or else of `done`, if that is a release.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) release: Option<CheckpointName>,
+    /// Identifies the records of forgotten ids whose rows were removed from the copy, although `done` has them.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub(super) hidden_by: u64,
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+fn is_zero(number: &u64) -> bool {
+    *number == 0
 }
 
 /// The text is not a token.
@@ -41,7 +53,10 @@ impl Token {
     #[must_use]
     pub fn is_at(&self, content: &Content) -> bool {
         let tables = super::followed(content).map(|table| (table.name.clone(), Some(table.number)));
-        self.applying.is_none() && self.done == Position::of(content) && self.tables == tables.collect()
+        self.applying.is_none()
+            && self.hidden_by == content.forgotten.hidden_by
+            && self.done == Position::of(content)
+            && self.tables == tables.collect()
     }
 
     /// Whether the checkpoint is of the copy's source, or of a cluster that was restored from it.

@@ -21,9 +21,11 @@ const VERSION_HALF: u32 = 3;
 /// With a job's local state or stream, a table that decays, or links from before a split. Earlier readers would misread these.
 const VERSION_LOCAL_STATE: u32 = 4;
 /// With file names that are partly random, which earlier readers would take for corruption.
-const VERSION: u32 = 5;
+const VERSION_UNIQUE_NAMES: u32 = 5;
+/// Of a release, which earlier builds would prune.
+const VERSION_RELEASE: u32 = 6;
 /// For messages.
-pub(super) const VERSION_READ: u32 = VERSION;
+pub(super) const VERSION_READ: u32 = VERSION_RELEASE;
 
 #[derive(Serialize, Deserialize)]
 struct Envelope<'a> {
@@ -66,7 +68,9 @@ pub fn encode(content: &Content) -> Result<Vec<u8>, ManifestError> {
         || content.tables.iter().any(TableEntry::decays)
         || content.shards.iter().flat_map(|shard| &shard.links).any(|link| link.group.is_some());
     let version = if is_newest { VERSION_LOCAL_STATE } else { version };
-    let version = if content.cluster_version >= CLUSTER_VERSION_SAFE_DEFAULTS { VERSION } else { version };
+    let version =
+        if content.cluster_version >= CLUSTER_VERSION_SAFE_DEFAULTS { VERSION_UNIQUE_NAMES } else { version };
+    let version = if content.release.is_some() { VERSION_RELEASE } else { version };
     let text = serde_json::to_string(content).map_err(|error| malformed(&error))?;
     let checksum = FileHash::of(text.as_bytes()).to_string();
     let content = RawValue::from_string(text).map_err(|error| malformed(&error))?;

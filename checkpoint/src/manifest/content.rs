@@ -9,6 +9,7 @@ use prost::Message;
 use serde::{Deserialize, Serialize};
 
 use super::descent::Ancestor;
+use super::marks::{Forgotten, Release};
 use super::part::{FileEntry, ShardEntry};
 use super::text;
 use crate::name::CheckpointName;
@@ -71,6 +72,12 @@ pub struct Content {
     /// If its tables were restored from another cluster: the first cluster of that descent. Use [`Content::line`].
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub first_maker: String,
+    /// How it stands to the forgotten ids of its target.
+    #[serde(default, skip_serializing_if = "Forgotten::is_blank")]
+    pub forgotten: Forgotten,
+    /// Set if it is a release.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub release: Option<Release>,
 }
 
 /// Where a checkpoint stands in its cluster's history. A replayed one has the last three fields of its source.

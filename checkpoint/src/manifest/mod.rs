@@ -22,6 +22,7 @@ mod codec;
 mod content;
 mod descent;
 mod error;
+mod marks;
 mod order;
 mod part;
 #[cfg(test)]
@@ -33,6 +34,7 @@ pub(crate) use codec::{is_foreign, may_begin_manifest};
 pub use content::{Content, History, JobEntry, Standing, TableEntry, WorkerEntry, log_name};
 pub use descent::{Ancestor, Descent};
 pub use error::ManifestError;
+pub use marks::{Forgotten, Release};
 pub(crate) use order::Start;
 pub use order::{REPLAYED_SINCE, Rank};
 pub use part::{FileEntry, FileKind, Link, LinkKind, RunEntry, ShardEntry, StateEntry};

@@ -90,6 +90,8 @@ pub(crate) fn sample() -> Content {
         archive: String::new(),
         history: None,
         first_maker: String::new(),
+        forgotten: Default::default(),
+        release: None,
         jobs: vec![JobEntry {
             ancestors: Vec::new(),
             first_cluster: String::new(),
@@ -152,13 +154,29 @@ fn cluster_version_15_needs_version_5() {
 }
 
 #[test]
+fn a_release_needs_version_6() {
+    let release = Release {
+        run: "ml".into(),
+        tables: vec!["items".into()],
+        checkpoint: "day-1".parse().expect("a name"),
+        released_ms: 5,
+        metrics: [("auc".to_owned(), 0.75)].into(),
+    };
+    let forgotten = Forgotten { applied: [3].into(), erased: [4].into(), ..Forgotten::default() };
+    let content = Content { cluster_version: 16, release: Some(release), forgotten, ..sample() };
+    let bytes = golden(env!("CARGO_MANIFEST_DIR"), "manifest-6.json", &encode(&content).expect("valid"));
+    assert!(String::from_utf8_lossy(&bytes).contains("\"version\":6,"));
+    assert_eq!(decode(&bytes).expect("valid"), content);
+}
+
+#[test]
 fn an_edited_manifest_and_one_of_another_version_are_refused() {
     let text = String::from_utf8(encode(&sample()).expect("valid")).expect("text");
     let edited = text.replace("\"rows\":6", "\"rows\":7");
     assert_ne!(edited, text);
     assert!(matches!(decode(edited.as_bytes()), Err(ManifestError::Checksum { .. })));
-    let newer = text.replace("\"version\":1", "\"version\":6");
-    assert!(matches!(decode(newer.as_bytes()), Err(ManifestError::Version { found: 6 })));
+    let newer = text.replace("\"version\":1", "\"version\":7");
+    assert!(matches!(decode(newer.as_bytes()), Err(ManifestError::Version { found: 7 })));
     let other = text.replace("evershard-checkpoint", "something-else");
     assert!(matches!(decode(other.as_bytes()), Err(ManifestError::Malformed { .. })));
     for length in 0..text.len() {

@@ -66,9 +66,10 @@ pub fn choose(all: &[Summary], keep: Keep, now_ms: u64) -> PruneReport {
 }
 
 /// Applies the rules to each line of descent separately, so that one model's checkpoints push out none of another's.
+/// Releases stay, and do not count.
 pub(super) fn choose_in_each_line(all: &[Summary], keep: Keep, now_ms: u64) -> PruneReport {
     let mut lines = BTreeMap::<&str, Vec<Summary>>::new();
-    for one in all {
+    for one in all.iter().filter(|one| !one.is_release) {
         lines.entry(&one.line).or_default().push(one.clone());
     }
     let mut report = PruneReport::default();

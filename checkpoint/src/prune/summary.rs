@@ -22,6 +22,7 @@ pub struct Summary {
     pub jobs: Vec<Saved>,
     /// See [`SCHEDULED_BY`].
     pub scheduled_by: Option<String>,
+    pub(super) is_release: bool,
     pub(super) date_ms: u64,
     /// See [`Content::line`].
     pub(super) line: String,
@@ -70,6 +71,7 @@ impl Summary {
             rank,
             jobs: content.jobs.iter().map(saved).collect(),
             scheduled_by: content.metadata.get(SCHEDULED_BY).cloned(),
+            is_release: content.release.is_some(),
             date_ms: content.date_ms(),
             line: content.line(),
         }

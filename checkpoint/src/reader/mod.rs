@@ -1,7 +1,7 @@
 //! The rows of a table of a checkpoint: one stream, in ascending order of keys, merged over the runs of all links of each part.
 //!
 //! Of a key that comes more than once the last link counts; within a link equal keys have equal rows. A tombstone is no row, nor is a
-//! version below a floor that this link or a later one sets for the table.
+//! version below a floor that this link or a later one sets for the table. A key that `crate::forget` has hidden reads as a tombstone.
 //!
 //! Invariants:
 //! - memory is bounded by a block a run, of those runs that overlap where the merge is; a run is opened when the merge gets to its first key,
@@ -23,6 +23,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 
 use evershard_proto::precision::Precision;
 
@@ -32,6 +33,7 @@ use crate::target::{Target, TargetError};
 pub use batch::{Batch, BatchRow};
 pub use description::Description;
 use part::PartRows;
+pub(crate) use part::floors_of;
 pub use position::Position;
 
 /// Which rows of a table.
@@ -64,6 +66,7 @@ pub struct TableRows {
     table: u32,
     selection: Selection,
     tombstones: bool,
+    hidden: Arc<[u64]>,
     /// Those not begun yet, the next one last, each with the group and cut since which it is read.
     shards: Vec<(ShardEntry, Option<(u64, u64)>)>,
     part: Option<PartRows>,
@@ -86,6 +89,7 @@ impl TableRows {
             table,
             selection,
             tombstones: false,
+            hidden: content.forgotten.hidden_in(table),
             shards,
             part: None,
             shape: None,
@@ -101,6 +105,7 @@ impl TableRows {
             table,
             selection: Selection::all(),
             tombstones: true,
+            hidden: Arc::default(),
             shards: vec![(shard, None)],
             part: None,
             shape: None,
@@ -141,6 +146,7 @@ impl TableRows {
             table,
             selection: Selection { keys, counting: true },
             tombstones: true,
+            hidden: content.forgotten.hidden_in(table),
             part: None,
             shape: None,
             half: None,
@@ -169,7 +175,9 @@ impl TableRows {
             if self.part.is_none() {
                 let Some((shard, since)) = self.shards.pop() else { return Ok(false) };
                 let part = PartRows::new(&self.target, (&shard, since), self.table, &self.selection);
-                self.part.insert(part).tombstones = self.tombstones;
+                let part = self.part.insert(part);
+                part.tombstones = self.tombstones;
+                part.hidden = Arc::clone(&self.hidden);
             }
             if let Some(part) = &mut self.part {
                 part.next_rows(batch, &mut self.shape).await?;

@@ -2,6 +2,7 @@
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
+use std::sync::Arc;
 
 use super::Selection;
 use super::batch::Batch;
@@ -21,6 +22,8 @@ pub(super) struct PartRows {
     selection: Selection,
     /// Tombstones are returned too.
     pub(super) tombstones: bool,
+    /// The ascending keys that read as removed.
+    pub(super) hidden: Arc<[u64]>,
     cursors: Vec<(usize, Cursor)>,
     /// By the key that a run stands at, or begins with; of equal keys the run of the latest link first.
     next: BinaryHeap<Reverse<(u64, Reverse<usize>, usize)>>,
@@ -29,6 +32,23 @@ pub(super) struct PartRows {
     /// The key that was decided last: what has it still says what was before. Runs may begin at it that are not open yet, behind the
     /// end of a batch too.
     last: Option<u64>,
+}
+
+/// By link: the version below which its records do not count, and whether it is from before a split.
+pub(crate) fn floors_of(shard: &ShardEntry, table: u32, since: Option<(u64, u64)>) -> Vec<(u64, bool)> {
+    let mut floors = vec![(0, false); shard.links.len()];
+    let mut first = since.map_or((0, 0), |(group, cut)| (group, cut.saturating_add(1)));
+    for (number, link) in shard.links.iter().enumerate().rev() {
+        let (group, _) = shard.place_of(link);
+        first = first.max(link.floors.get(&table).map_or((0, 0), |floor| (group, *floor)));
+        let floor = match group.cmp(&first.0) {
+            Ordering::Less => u64::MAX,
+            Ordering::Equal => first.1,
+            Ordering::Greater => 0,
+        };
+        floors[number] = (floor, group != shard.group);
+    }
+    floors
 }
 
 impl PartRows {
@@ -41,18 +61,7 @@ impl PartRows {
     ) -> Self {
         let keys = shard.first_key.max(*selection.keys.start())..=shard.last_key.min(*selection.keys.end());
         let selection = Selection { keys, ..selection.clone() };
-        let mut floors = vec![(0, false); shard.links.len()];
-        let mut first = since.map_or((0, 0), |(group, cut)| (group, cut.saturating_add(1)));
-        for (number, link) in shard.links.iter().enumerate().rev() {
-            let (group, _) = shard.place_of(link);
-            first = first.max(link.floors.get(&table).map_or((0, 0), |floor| (group, *floor)));
-            let floor = match group.cmp(&first.0) {
-                Ordering::Less => u64::MAX,
-                Ordering::Equal => first.1,
-                Ordering::Greater => 0,
-            };
-            floors[number] = (floor, group != shard.group);
-        }
+        let floors = floors_of(shard, table, since);
         let (mut cursors, mut before) = (Vec::new(), None);
         for (number, link) in shard.links.iter().enumerate() {
             let (group, cut) = shard.place_of(link);
@@ -73,6 +82,7 @@ impl PartRows {
             table,
             selection,
             tombstones: false,
+            hidden: Arc::default(),
             cursors,
             next,
             floors,
@@ -115,6 +125,7 @@ impl PartRows {
                     let target = self.target.url().to_owned();
                     return Err(TargetError::Contradiction { target, path: cursor.path(), what });
                 }
+                let row = if self.hidden.binary_search(&key).is_ok() { row.removed() } else { row };
                 let is_row = self.tombstones
                     || row.head.is_live()
                     || (self.selection.counting && row.head.is_counting());

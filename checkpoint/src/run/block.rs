@@ -29,6 +29,12 @@ impl StoredRow<'_> {
         floats.extend(self.floats.as_chunks().0.iter().map(|raw| f32::from_le_bytes(*raw)));
     }
 
+    /// A tombstone in its place.
+    #[must_use]
+    pub fn removed(self) -> Self {
+        StoredRow { head: RowHead { steps: 0, flags: RowHead::TOMBSTONE, ..self.head }, floats: &[], ..self }
+    }
+
     /// Whether it is the same, to the bit.
     #[must_use]
     pub fn is_same(&self, other: &StoredRow<'_>) -> bool {

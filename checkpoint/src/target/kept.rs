@@ -15,7 +15,8 @@ use crate::name::CheckpointName;
 /// Between two renewals. Several fit in, before anybody takes the mark for stale.
 const RENEW_EVERY: Duration = Duration::from_secs(60);
 
-type Asked = (Box<Content>, oneshot::Sender<Result<(), TargetError>>);
+/// Without a manifest, the checkpoint is given up.
+type Asked = (Option<Box<Content>>, oneshot::Sender<Result<(), TargetError>>);
 
 /// A checkpoint in the making.
 ///
@@ -54,9 +55,18 @@ impl KeptWriting {
     /// As [`Writing::finish`].
     pub async fn finish(self, content: &Content) -> Result<(), TargetError> {
         let (reply, done) = oneshot::channel();
-        let is_asked = self.finish.send((Box::new(content.clone()), reply)).is_ok();
+        let is_asked = self.finish.send((Some(Box::new(content.clone())), reply)).is_ok();
         let gone = || gone(&self.target, manifest_path(&content.name));
         if is_asked { done.await.unwrap_or_else(|_| Err(gone())) } else { Err(gone()) }
+    }
+
+    /// Like dropping it, but waits for the marker to go.
+    pub(crate) async fn abandon(self) {
+        let (reply, done) = oneshot::channel();
+        if self.finish.send((None, reply)).is_ok() {
+            // The task drops `reply` when it ends.
+            let _ = done.await;
+        }
     }
 }
 
@@ -69,7 +79,7 @@ async fn keep(mut writing: Writing, mut asked: oneshot::Receiver<Asked>, every: 
     loop {
         tokio::select! {
             asked = &mut asked => {
-                if let Ok((content, reply)) = asked {
+                if let Ok((Some(content), reply)) = asked {
                     // Who does not wait any more does not hear of it.
                     let _ = reply.send(writing.finish(&content).await);
                 } else if let Err(error) = writing.abandon().await {

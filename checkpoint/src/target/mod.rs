@@ -9,6 +9,8 @@
 //! restoring/<name>-<nonce>.json   a checkpoint is being restored
 //! schedules/<hash>.json           the jobs whose schedules a cluster runs here
 //! branches/<hash>.json            a job's latest restore
+//! forgotten/<id>-<namespace>.ids  forgotten ids: `crate::forget`
+//! channels/<name>/<number>.json   a move of a channel: `crate::release`
 //! evershard-hints/<period>        the name of the last checkpoint, once there are many
 //! archive/...                     the log behind checkpoints: `crate::archive`
 //! ```
@@ -18,7 +20,7 @@
 //! [`Target::read_file`].
 //!
 //! Invariants:
-//! - a manifest is created once, never changed, and only after every file that it names is there and durable;
+//! - a manifest is created once, and only after every file that it names is there and durable. Only an erasure changes it;
 //! - a file's name follows from its bytes, as `crate::hash` describes: putting it again repairs it;
 //! - only files with Evershard's names, directly in these folders, are listed or removed;
 //! - who writes and who collects files see each other: each makes its mark first and looks for the other's then;
@@ -36,6 +38,7 @@ mod coding;
 #[cfg(feature = "clouds")]
 mod credentials;
 pub(crate) mod directory;
+mod documents;
 #[cfg(test)]
 mod dying;
 mod error;

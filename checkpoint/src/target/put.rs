@@ -100,7 +100,7 @@ pub(crate) async fn create_manifest(
 }
 
 /// Writes a file unless it exists.
-async fn create(target: &Target, path: &str, bytes: &Bytes) -> Result<(), Failure> {
+pub(super) async fn create(target: &Target, path: &str, bytes: &Bytes) -> Result<(), Failure> {
     let place = &target.path(path);
     let created = target.store.call(|store| async move {
         store.put_opts(place, bytes.clone().into(), PutMode::Create.into()).await.map(drop)
@@ -109,7 +109,7 @@ async fn create(target: &Target, path: &str, bytes: &Bytes) -> Result<(), Failur
 }
 
 /// Whether a file has these bytes; `None`: there is none.
-async fn is_there(target: &Target, path: &str, bytes: &Bytes) -> Result<Option<bool>, Failure> {
+pub(super) async fn is_there(target: &Target, path: &str, bytes: &Bytes) -> Result<Option<bool>, Failure> {
     match target.read_whole(path, bytes.len() as u64).await {
         Ok(found) => Ok(Some(found.is_ok_and(|found| found == *bytes))),
         Err(failure) if failure.cause == Cause::NotFound => Ok(None),

@@ -51,7 +51,8 @@ services! {
     ClusterScheduleRequest RestoreJobRequest RewindJobRequest MirrorPart MirrorEvent ListMirrorsRequest ListMirrorsReply
     AttendRequest Standing Seating CheckSeatingReply GuardTablesRequest GuardTablesReply
     KeepRecoveryPointsRequest RecoveryStatus SwapRunRequest SwapRunReply RemoveDiscardedRunRequest ListKeptRequest ListKeptReply
-    ReplaceTablesRequest ReplaceTablesReply ForkJobRequest TextKey
+    ReplaceTablesRequest ReplaceTablesReply ForkJobRequest TextKey RunReply MarkWritesRequest Forgetting ForgetRequest
+    ForgetReply ListForgettingsRequest ListForgettingsReply FinishForgettingRequest
 }
 
 /// What a field holds, by its wire type.

@@ -34,7 +34,8 @@ numbered!(
     StepDecision.job,
     Launch.number,
     Recovery.number,
-    SetAside.number
+    SetAside.number,
+    Forgetting.id
 );
 
 /// Looking up, changing or appending an item takes logarithmic time. Removing one takes linear time, but copies no other.

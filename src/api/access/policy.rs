@@ -45,7 +45,7 @@ pub(crate) fn of_method(path: &str) -> Need {
         | ("NamespaceService", "ListNamespaces")
         | ("MonitorService", "GetActivity")
         | ("ParameterService", "Pull" | "Exchange")
-        | ("RunService", "ListKept")
+        | ("RunService", "ListKept" | "ListForgettings")
         | ("SearchService", "SearchShard")
         | ("TableService", "Pull" | "TopK") => Role::Read,
         ("AdminService", "CreateTable" | "SetOptimizer" | "SetRules" | "OpenSession" | "RenewSession")
@@ -59,7 +59,7 @@ pub(crate) fn of_method(path: &str) -> Need {
         | ("LocalStateService", "WatchLocalState" | "SetLocalState")
         | ("MirrorService", "Mirror")
         | ("ParameterService", "Push" | "PushPull" | "ReportNonFinite")
-        | ("RunService", "KeepRecoveryPoints" | "ReplaceTables" | "GetTextKey")
+        | ("RunService", "KeepRecoveryPoints" | "ReplaceTables" | "GetTextKey" | "MarkWrites")
         | ("StreamService", "SyncStream" | "AwaitDemand" | "SeekStream")
         | ("TableService", "CreateTable" | "OpenSession" | "RenewSession" | "Push") => Role::Train,
         ("AdminService", "InitCluster" | "DropTable" | "Scrub" | "TransferLeader")
@@ -67,7 +67,7 @@ pub(crate) fn of_method(path: &str) -> Need {
         | ("CheckpointService", "RestoreCheckpoint" | "ReplayCheckpoint" | "GetReach" | "ClusterSchedule")
         | ("CheckpointService", "RewindJob" | "ForkJob")
         | ("NamespaceService", "SetQuota")
-        | ("RunService", "SwapRun" | "RemoveDiscardedRun")
+        | ("RunService", "SwapRun" | "RemoveDiscardedRun" | "Forget" | "FinishForgetting")
         | ("ClusterService", "ChangePlacement") => Role::Admin,
         _ => return Need::Node,
     })

@@ -9,8 +9,10 @@ use evershard_control::catalog::Catalog;
 use evershard_control::job::Jobs;
 use evershard_proto::v1::run_service_server::RunService;
 use evershard_proto::v1::{
-    KeepRecoveryPointsRequest, ListKeptReply, ListKeptRequest, RecoveryStatus, RemoveDiscardedRunRequest,
-    ReplaceTablesReply, ReplaceTablesRequest, SwapRunReply, SwapRunRequest, TextKey,
+    FinishForgettingRequest, ForgetReply, ForgetRequest, KeepRecoveryPointsRequest, ListForgettingsReply,
+    ListForgettingsRequest, ListKeptReply, ListKeptRequest, MarkWritesRequest, RecoveryStatus,
+    RemoveDiscardedRunRequest, ReplaceTablesReply, ReplaceTablesRequest, RunReply, SwapRunReply,
+    SwapRunRequest, TextKey,
 };
 use tonic::{Request, Response, Status};
 
@@ -76,6 +78,46 @@ service!(
 
         async fn get_text_key(&self, request: Request<TextKey>) -> Result<Response<TextKey>, Status> {
             Ok(Response::new(TextKey { key: self.jobs.text_keys.get(request.into_inner().key).await? }))
+        }
+
+        async fn mark_writes(&self, request: Request<MarkWritesRequest>) -> Result<Response<RunReply>, Status> {
+            let tenant = Tenant::of(&request);
+            let mut mark = request.into_inner();
+            tenant.qualify(&mut mark.job)?;
+            self.jobs.local_states.mark_writes(mark).await?;
+            Ok(Response::new(RunReply {}))
+        }
+
+        async fn forget(&self, request: Request<ForgetRequest>) -> Result<Response<ForgetReply>, Status> {
+            set_subject(&request, |asked| asked.table.clone());
+            let tenant = Tenant::of(&request);
+            let mut request = request.into_inner();
+            tenant.qualify(&mut request.table)?;
+            request.urls.iter().try_for_each(|url| tenant.check_url(url))?;
+            let turn = self.backups.restorer.exclude()?;
+            let namespaces = self.backups.forgettings.record(&request, !tenant.is_confined).await?;
+            drop(turn);
+            Ok(Response::new(self.backups.forgettings.spread(namespaces, request.urls).await?))
+        }
+
+        async fn list_forgettings(
+            &self,
+            request: Request<ListForgettingsRequest>,
+        ) -> Result<Response<ListForgettingsReply>, Status> {
+            let tenant = Tenant::of(&request);
+            let mut request = request.into_inner();
+            if !request.table.is_empty() {
+                tenant.qualify(&mut request.table)?;
+            }
+            Ok(Response::new(self.backups.forgettings.list(&tenant.scope, &request).await?))
+        }
+
+        async fn finish_forgetting(
+            &self,
+            request: Request<FinishForgettingRequest>,
+        ) -> Result<Response<RunReply>, Status> {
+            self.backups.forgettings.finish(&Tenant::of(&request).scope, request.get_ref().id).await?;
+            Ok(Response::new(RunReply {}))
         }
 
         async fn list_kept(&self, request: Request<ListKeptRequest>) -> Result<Response<ListKeptReply>, Status> {

@@ -27,6 +27,7 @@ use evershard_node::group::Proposer;
 use evershard_node::peer::RecoveryEpoch;
 use evershard_node::replica::MetaView;
 use evershard_process::turns::Turns;
+use evershard_proto::cluster_version::CLUSTER_VERSION_RELEASES;
 use evershard_proto::namespace::Scope;
 use evershard_proto::v1::create_checkpoint_event::Event;
 use evershard_proto::v1::meta_command::Command;
@@ -180,7 +181,8 @@ impl Checkpointer {
         };
         let earlier = self.parents.find(&target, (&self.view.meta_state(), scope), request.base).await;
         let earlier = earlier.map_err(|error| target_error(&error))?;
-        let before = earlier.parent.as_deref();
+        // An erasure has taken rows out of that chain, which the shards may still have.
+        let before = earlier.parent.as_deref().filter(|parent| parent.forgotten.erased.is_empty());
         let (moment, parts) = self.cut_and_write(scope, &request, before, &mut turn, events).await?;
         let (wait_ms, hold_ms) = (moment.times.wait_ms, moment.times.hold_ms);
         let mut content = content::content_of(&moment, (name, request), parts, before)?;
@@ -188,6 +190,11 @@ impl Checkpointer {
         content.first_maker =
             evershard_meta::lines::first_maker(&self.view.meta_state(), scope).unwrap_or_default().to_owned();
 
+        // Only a restore reads a recovery point, and that brings the records.
+        if scope.only().is_none() {
+            let state = self.view.meta_state();
+            super::forgetting::publish(&state, scope, &target).await.map_err(|error| target_error(&error))?;
+        }
         fail::fail_point!("checkpoint::written");
         let finished = async {
             let _placing = self.placing.lock(&target.url().to_owned()).await;
@@ -214,10 +221,10 @@ impl Checkpointer {
         tell(events, Event::Done(done)).await
     }
 
-    /// Schedules that prune the archive then spare the log that this target's checkpoints need.
+    /// Forgotten ids then reach this target, and schedules that prune the archive spare the log that its checkpoints need.
     async fn record_target(&self, url: String) -> Result<(), RequestError> {
         let state = self.view.meta_state();
-        let is_needed = !self.config.archive.is_empty();
+        let is_needed = !self.config.archive.is_empty() || state.cluster_version >= CLUSTER_VERSION_RELEASES;
         if is_needed && evershard_meta::targets::is_new(&state, &url) {
             self.proposer.propose_meta(Command::RecordTarget(url), Instant::now() + RECORD_WITHIN).await?;
         }

@@ -13,6 +13,7 @@
 mod archive;
 mod create;
 mod discarding;
+mod forgetting;
 mod lineage;
 mod part_loader;
 mod part_replayer;
@@ -34,6 +35,7 @@ use evershard_checkpoint::target::Rate;
 use evershard_node::NodeParts;
 use evershard_node::replica::NodeError;
 use evershard_process::wiring::{Tasks, shared};
+use forgetting::Forgettings;
 use part_loader::PartLoader;
 use part_replayer::PartReplayer;
 use part_writer::PartWriter;
@@ -61,6 +63,7 @@ pub struct Backups {
     pub scheduler: Arc<CheckpointScheduler>,
     pub recovery_points: Arc<RecoveryPoints>,
     pub discarding: Arc<Discarding>,
+    pub forgettings: Arc<Forgettings>,
     pub forker: Arc<Forker>,
     pub trimmer: Arc<ArchiveTrimmer>,
     pub restorer: Arc<Restorer>,
@@ -114,12 +117,14 @@ impl Backups {
             trimmer,
             jobs.histories
         ));
-        let restorer = shared!(Restorer(config, view, context, jobs.histories, markers));
+        let forgettings = shared!(Forgettings(config, view, proposer));
+        let restorer = shared!(Restorer(config, view, context, jobs.histories, markers, forgettings));
         let backups = Backups {
             forker: shared!(Forker(config, view, scheduler, restorer, jobs.mirrors)),
             discarding: shared!(Discarding(view, proposer, catalog, node.usage, jobs.mirrors)),
             recovery_points: shared!(RecoveryPoints(config, view, proposer, node.usage, scheduler)),
             schedules: shared!(ScheduleRequests(config, view, proposer, scheduler, jobs.histories)),
+            forgettings,
             scheduler,
             trimmer,
             restorer,

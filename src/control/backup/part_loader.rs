@@ -119,11 +119,12 @@ pub(super) async fn open_checkpoint(
     let name: CheckpointName =
         request.name.parse().map_err(|error| RequestError::new(ErrorKind::Invalid, format!("{error}")))?;
     let target = open_target(config, &request.url).await?;
-    let content = target.get_manifest(&name).await.map_err(|error| target_error(&error))?;
+    let mut content = target.get_manifest(&name).await.map_err(|error| target_error(&error))?;
     if content.created_ms != request.created_ms {
         let what = format!("checkpoint {name} was replaced during the restore: try again");
         return Err(RequestError::new(ErrorKind::Conflict, what));
     }
+    evershard_checkpoint::forget::hide(&target, &mut content).await.map_err(|error| target_error(&error))?;
     Ok((target, content))
 }
 

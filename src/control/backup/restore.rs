@@ -5,10 +5,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::forgetting::{Forgettings, Route};
 use super::lineage::origin_of;
 use context::{Context, Order};
 use derive_new::new;
+use evershard_checkpoint::forget;
 use evershard_checkpoint::manifest::Content;
+use evershard_checkpoint::name::CheckpointName;
 use evershard_checkpoint::reader::Description;
 use evershard_checkpoint::target::{Restoring, Target};
 use evershard_config::ServerConfig;
@@ -100,6 +103,7 @@ pub struct Restorer {
     context: Arc<Context>,
     histories: Arc<Histories>,
     markers: Arc<Markers>,
+    forgettings: Arc<Forgettings>,
     /// Held while this node drives a restore.
     #[new(default)]
     driving: Mutex<()>,
@@ -156,9 +160,15 @@ impl Restorer {
         mut request: RestoreCheckpointRequest,
         events: &RestoreEvents,
     ) -> Result<(), RequestError> {
-        request.url = source.location(&request.url);
+        let root = request.url.clone();
+        request.url = source.location(&root);
         let (target, restoring) = self.open(&request).await?;
-        let mut plan = Plan::of(&target, &request).await?;
+        let part = if source.is_all() { scope } else { source };
+        let mut plan =
+            self.plan(&target, &request, Route { saved: source, source: part, destination: scope }).await?;
+        if !request.dry_run {
+            self.forgettings.remember_target(&root).await?;
+        }
         namespace::adopt(&mut plan.content, source, scope)?;
         let is_wanted = |name: &String| request.tables.is_empty() || request.tables.contains(name);
         let (state, jobs) =
@@ -221,7 +231,8 @@ impl Restorer {
             return Err(RequestError::new(ErrorKind::Invalid, "the restore of a job needs its tables"));
         }
         let (target, restoring) = self.open(&request).await?;
-        let mut plan = Plan::of(&target, &request).await?;
+        let route = Route { saved: source, source: &scope, destination: &scope };
+        let mut plan = self.plan(&target, &request, route).await?;
         plan.content.jobs.retain(|entry| Some(entry.name.as_str()) == source.local(jobs::name_of(job)));
         namespace::adopt(&mut plan.content, source, &scope)?;
         expect_complete(&self.view.meta_state(), &scope, &plan.content)?;
@@ -291,12 +302,40 @@ impl Restorer {
         request: &RestoreCheckpointRequest,
     ) -> Result<(Target, Option<Restoring>), RequestError> {
         let target = open_target(&self.config, &request.url).await?.tracked_by(self.markers.tasks.clone());
-        // `Plan::of` reports a bad name.
+        // `plan` reports a bad name.
         let restoring = match request.name.parse() {
             Ok(name) if !request.dry_run => Some(Restoring::begin(&target, &name).await),
             _ => None,
         };
         Ok((target, restoring))
+    }
+
+    /// The checkpoint without its forgotten rows.
+    async fn plan(
+        &self,
+        target: &Target,
+        request: &RestoreCheckpointRequest,
+        route: Route<'_>,
+    ) -> Result<Plan, RequestError> {
+        let name = request.name.parse::<CheckpointName>();
+        let name = name.map_err(|error| RequestError::new(ErrorKind::Invalid, error.to_string()))?;
+        let mut content = target.get_manifest(&name).await.map_err(|error| target_error(&error))?;
+        let mut forgettings = 0;
+        if !request.dry_run {
+            forgettings = self.forgettings.exchange(target, &content, route).await?;
+            forget::hide_and_count(target, &mut content).await.map_err(|error| target_error(&error))?;
+        }
+        Plan::of(target, content, request, forgettings).await
+    }
+
+    /// Keeps restores from beginning. UNAVAILABLE while one runs.
+    pub fn exclude(&self) -> Result<Turn<'_>, RequestError> {
+        let state = self.view.meta_state();
+        let is_idle = state.restore.is_none() && table_restore::running(&state).is_none();
+        self.driving.try_lock().ok().filter(|_| is_idle).ok_or_else(|| {
+            let what = "a restore is in progress: try again when it ends";
+            RequestError::new(ErrorKind::Unavailable, what).retry_soon()
+        })
     }
 
     async fn restore_cluster(&self, order: Order<'_>) -> Result<Option<RestoreDone>, RequestError> {
@@ -349,8 +388,14 @@ impl Restorer {
             let what = "another restore is in progress on this node: try again when it ends";
             RequestError::new(ErrorKind::Unavailable, what).retry_soon()
         };
-        (!order.request.dry_run)
-            .then(|| turn.map_or_else(|| self.driving.try_lock().map_err(busy), Ok))
-            .transpose()
+        if order.request.dry_run {
+            return Ok(None);
+        }
+        let turn = turn.map_or_else(|| self.driving.try_lock().map_err(busy), Ok)?;
+        if self.view.meta_state().forgettings.len() > order.plan.forgettings {
+            let what = "ids were forgotten while the restore was prepared: try again";
+            return Err(RequestError::new(ErrorKind::Unavailable, what).retry_soon());
+        }
+        Ok(Some(turn))
     }
 }

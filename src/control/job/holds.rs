@@ -25,7 +25,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use evershard_meta::{jobs, local_state, namespaces, steps};
+use evershard_meta::{jobs, local_state, namespaces, steps, write_marks};
 use evershard_node::replica::MetaView;
 use evershard_proto::namespace::Scope;
 use evershard_proto::v1::backup_problem::Kind;
@@ -97,6 +97,7 @@ pub(crate) struct Place {
     workers: Vec<(i32, u64, u64, u64)>,
     /// Their versions.
     local_states: Vec<u64>,
+    write_marks: u64,
 }
 
 impl Drop for Held {
@@ -312,7 +313,8 @@ impl Holds {
             let name = scope.local(jobs::name_of(job)).unwrap_or_default();
             if job.definition.as_ref().is_some_and(steps::sums_steps) {
                 let is_decided = state.decisions.iter().any(|decision| decision.job == job.number);
-                if job.publication.is_some() || is_decided || holds.recording.contains(&job.number) {
+                let is_ending = is_decided || write_marks::is_awaited(job);
+                if job.publication.is_some() || is_ending || holds.recording.contains(&job.number) {
                     missing.push((job.number, format!("step {} of job {name:?}", job.step)));
                 }
                 continue;
@@ -422,6 +424,7 @@ pub(crate) fn places(state: &MetaState) -> Vec<Place> {
         is_published: job.publication.is_some(),
         workers: job.workers.iter().map(|w| (w.state, w.epoch, w.clock, w.barriers)).collect(),
         local_states: job.local_states.iter().map(|local| local.version).collect(),
+        write_marks: job.write_marks.map_or(0, |marks| marks.count),
     };
     state.jobs.iter().map(place).collect()
 }

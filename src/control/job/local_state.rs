@@ -10,10 +10,11 @@ use evershard_meta::{jobs, local_state};
 use evershard_node::error::RequestError;
 use evershard_node::group::{Proposer, expect_job_room, expect_short_name};
 use evershard_node::replica::MetaView;
+use evershard_proto::cluster_version::CLUSTER_VERSION_RELEASES;
 use evershard_proto::namespace::{Scope, split};
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
-    ErrorKind, MetaJob, ReadLocalStateReply, SetLocalStateRequest, WatchLocalStateReply,
+    ErrorKind, MarkWritesRequest, MetaJob, ReadLocalStateReply, SetLocalStateRequest, WatchLocalStateReply,
     WatchLocalStateRequest,
 };
 use parking_lot::Mutex;
@@ -81,6 +82,17 @@ impl LocalStates {
             requests.insert(job.number, (wanted.max(earlier).min(clock), Instant::now()));
         }
         Ok(ReadLocalStateReply { state: local_state::find(job, 0).cloned(), clock, mirrored: None })
+    }
+
+    /// See `evershard_meta::write_marks`. The request has the job's stored name.
+    pub async fn mark_writes(&self, mark: MarkWritesRequest) -> Result<(), RequestError> {
+        expect_short_name(&mark.job)?;
+        self.view.expect_current().await?;
+        if self.view.meta_state().cluster_version < CLUSTER_VERSION_RELEASES {
+            let what = format!("marks between writes need cluster version {CLUSTER_VERSION_RELEASES}");
+            return Err(RequestError::new(ErrorKind::Invalid, what));
+        }
+        self.proposer.propose_meta(Command::MarkWrites(mark), Instant::now() + RECORD_WITHIN).await.map(drop)
     }
 
     /// Whether a reader waits for a newer state than the cluster has.

@@ -7,7 +7,10 @@ use evershard_proto::v1::{ErrorDetail, ErrorKind};
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
     /// No such table here.
-    #[error("pull refused by shard {shard}: there is no table {table}")]
+    #[error(
+        "pull refused by shard {shard}: there is no table {table}. It was dropped, or replaced as when it gets wider \
+         rows: open it again, or load the model again"
+    )]
     UnknownTable {
         /// The shard that refuses.
         shard: u32,

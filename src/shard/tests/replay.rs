@@ -116,6 +116,8 @@ impl Place {
             archive: String::new(),
             history: None,
             first_maker: String::new(),
+            forgotten: Default::default(),
+            release: None,
             parent: None,
             jobs: Vec::new(),
             metadata: BTreeMap::new(),

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::colour;
 use crate::commands::{
-    certs, checkpoint, cluster, completions, context, health, job, man, namespace, node, runs, scrub, shard,
-    status, table, top,
+    certs, channel, checkpoint, cluster, completions, context, health, job, man, namespace, node, release,
+    runs, scrub, shard, status, table, top,
 };
 use crate::settings::TIMEOUT_MAX;
 
@@ -38,7 +38,7 @@ metadata requests and digests, but not bulk transfers or replica moves. Within i
 itself.
 
 Exit codes: 0 success, 1 failure, 2 usage error or not confirmed, 3 cluster unavailable or outcome unknown (a
-retry may succeed), 130 interrupted."
+retry may succeed), 4 a channel points elsewhere, 130 interrupted."
 )]
 pub(crate) struct Cli {
     #[command(flatten)]
@@ -153,6 +153,12 @@ pub(crate) enum Command {
     /// Manage checkpoints in a directory or bucket.
     #[command(subcommand)]
     Checkpoint(checkpoint::CheckpointCommand),
+    /// Name a run's checkpoint, so that it stays and can be served.
+    #[command(subcommand)]
+    Release(release::ReleaseCommand),
+    /// Point a name, such as production, to a release.
+    #[command(subcommand)]
+    Channel(channel::ChannelCommand),
     /// Check that the replicas of every shard are bit-identical.
     Scrub(scrub::ScrubArgs),
     /// Initialise, rebalance, upgrade or recover the cluster.

@@ -2,6 +2,7 @@
 
 use evershard_checkpoint::archive::ArchiveError;
 use evershard_checkpoint::export::ExportError;
+use evershard_checkpoint::release::ReleaseError;
 use evershard_checkpoint::target::TargetError;
 use evershard_import::ImportError;
 pub(crate) use evershard_proto::failure::detail_of;
@@ -97,6 +98,10 @@ pub(crate) enum CtlError {
     #[error("table {table} changed while it was copied: nothing else may write to a copy")]
     CopyChanged { table: String },
     /// The configuration file, or the environment.
+    #[error("{0}")]
+    Conflict(String),
+    #[error("there is no channel {0} at this URL for this namespace")]
+    NoChannel(String),
     #[error(transparent)]
     Config(#[from] ConfigError),
     /// Certificates or tokens.
@@ -121,6 +126,16 @@ impl From<ArchiveError> for CtlError {
         match error {
             ArchiveError::Target(error) => CtlError::Target(error),
             other => CtlError::Archive(other),
+        }
+    }
+}
+
+impl From<ReleaseError> for CtlError {
+    fn from(error: ReleaseError) -> Self {
+        match error {
+            ReleaseError::Refused(what) => CtlError::Usage { what },
+            ReleaseError::Moved { .. } => CtlError::Conflict(error.to_string()),
+            ReleaseError::Target(error) => CtlError::Target(error),
         }
     }
 }
@@ -156,6 +171,7 @@ impl CtlError {
             | CtlError::NotNow { .. }
             | CtlError::Unheard { .. }
             | CtlError::Unavailable { .. } => 3,
+            CtlError::Conflict(_) => 4,
             // As a shell has it of a program that a Ctrl-C ended.
             CtlError::Stopped { .. } | CtlError::Detached { .. } => 130,
             CtlError::Client(error) | CtlError::NotWritten(error) if error.is_retryable() => 3,
@@ -171,6 +187,7 @@ impl CtlError {
             | CtlError::ArchiveGap { .. }
             | CtlError::NotWhole { .. }
             | CtlError::NoCheckpoint
+            | CtlError::NoChannel(_)
             | CtlError::NotFinite { .. }
             | CtlError::CopyChanged { .. }
             | CtlError::NotInitialized { .. }

@@ -87,6 +87,8 @@ async fn create(target: &Target, name: &str, created_ms: u64, rows: u64, lr: f32
         archive: String::new(),
         history: None,
         first_maker: String::new(),
+        forgotten: Default::default(),
+        release: None,
         parent: None,
         jobs: Vec::new(),
         metadata: BTreeMap::new(),

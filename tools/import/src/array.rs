@@ -156,8 +156,9 @@ impl Array {
         let wrong = move |reason: &str| malformed(&path, format!("array {name}: {reason}"));
         if dtype == Dtype::Other {
             let note = if said == "|O" { " (pickled objects)" } else { "" };
+            let other_way = if said == "|O" { ". If it has no ids, pass --row-numbers" } else { "" };
             return Err(wrong(&format!(
-                "type {said}{note} is not supported: convert it to floats, integers or strings"
+                "type {said}{note} is not supported: convert it to floats, integers or strings{other_way}"
             )));
         }
         let mut input = blob.open()?;

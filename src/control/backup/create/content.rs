@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use evershard_checkpoint::manifest::{
-    Content, JobEntry, Link, LinkKind, ShardEntry, Standing, TableEntry, WorkerEntry,
+    Content, Forgotten, JobEntry, Link, LinkKind, ShardEntry, Standing, TableEntry, WorkerEntry,
 };
 use evershard_checkpoint::name::CheckpointName;
 use evershard_meta::{jobs, partitions, progress, steps, table_restore};
@@ -64,6 +64,8 @@ pub(super) fn content_of(
         archive: String::new(),
         history: Some(moment.history),
         first_maker: String::new(),
+        forgotten: Forgotten::obeying(moment.forgotten.clone()),
+        release: None,
         cluster: state.cluster_id.clone(),
         cluster_version: state.cluster_version,
         recovery_epoch: moment.recovery_epoch,

@@ -9,7 +9,7 @@
 //! - workers are held for what must be done while they are, and for nothing else: a replica that writes hears later that its cut is
 //!   committed (a follower with the next message of its leader), and is waited for when workers train again.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -17,7 +17,7 @@ use derive_new::new;
 use evershard_checkpoint::manifest::{Content, History, ShardEntry};
 use evershard_meta::state::{find_group, serving};
 use evershard_meta::table_restore::name_of;
-use evershard_meta::{handover, local_state, namespaces};
+use evershard_meta::{forgettings, handover, local_state, namespaces};
 use evershard_node::error::RequestError;
 use evershard_node::group::Proposer;
 use evershard_node::peer::{PeerClients, RecoveryEpoch};
@@ -82,6 +82,8 @@ pub(super) struct Moment {
     /// When the jobs stood still, in milliseconds since 1970.
     pub(super) at_ms: u64,
     pub(super) history: History,
+    /// The records of forgotten ids whose rows were removed before the first cut.
+    pub(super) forgotten: BTreeSet<u64>,
 }
 
 /// Why there was no moment.
@@ -320,7 +322,7 @@ impl Cutter {
         let stood_still =
             if Mutant::JobsOnlyCounted.is_on() { now_at.len() == held_at.len() } else { now_at == held_at };
         if !stood_still {
-            return Err(Missed::Changed("a worker advanced, joined or left during the cut"));
+            return Err(Missed::Changed("a worker advanced, wrote, joined or left during the cut"));
         }
         let at_ms = now_ms();
         let history = History {
@@ -352,7 +354,8 @@ impl Cutter {
             .record(scope, cuts.iter().map(|cut| (cut.placement.group, cut.above.unwrap_or(cut.index))));
         let served =
             held_state.tables.iter().filter(|table| table.active).map(|table| table.number).collect();
-        Ok(Moment { state, served, recovery_epoch, cuts, writers, times, at_ms, history })
+        let forgotten = forgettings::finished(&held_state, scope);
+        Ok(Moment { state, served, recovery_epoch, cuts, writers, times, at_ms, history, forgotten })
     }
 
     /// Proposes the cuts, all at once, and answers when the last is committed.

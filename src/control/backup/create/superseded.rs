@@ -31,7 +31,7 @@ pub(super) async fn set_aside(
     let suffix = format!(".superseded-{}", earlier.created_ms);
     let kept = &name.as_str()[..name.as_str().len().min(NAME_CHARACTERS_MAX - suffix.len())];
     match format!("{kept}{suffix}").parse() {
-        Ok(renamed) if is_superseded(&earlier, state, callers_jobs) => {
+        Ok(renamed) if earlier.release.is_none() && is_superseded(&earlier, state, callers_jobs) => {
             tracing::warn!(%name, %renamed, "renaming a checkpoint that a restore has abandoned");
             target.rename(&earlier, renamed).await
         }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use evershard_checkpoint::archive::REPLAYED_SINCE;
+use evershard_checkpoint::manifest::Forgotten;
 use evershard_checkpoint::manifest::{Content, History, JobEntry, Link, LinkKind, ShardEntry, StateEntry};
 use evershard_checkpoint::name::CheckpointName;
 use evershard_meta::steps::sums_steps;
@@ -82,6 +83,7 @@ impl Replay {
             metadata,
             hold_ms,
             wait_ms,
+            release: None,
             ..before.clone()
         })
     }
@@ -201,6 +203,9 @@ impl Replay {
             history: before.history.map(|history| History { cut: 0, ..history }),
             cluster: before.cluster.clone(),
             first_maker: before.first_maker.clone(),
+            // The log may have brought erased rows back.
+            forgotten: Forgotten::obeying(before.forgotten.applied.clone()),
+            release: None,
             cluster_version: state.cluster_version,
             recovery_epoch: before.recovery_epoch,
             tables: table_entries(state, &counted),

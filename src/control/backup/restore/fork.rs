@@ -15,8 +15,9 @@ use serde_json::json;
 
 use super::context::Order;
 use super::filling::RestoreEvents;
-use super::plan::{Plan, corrupt};
+use super::plan::corrupt;
 use super::{Restorer, jobs_of, namespace, release};
+use crate::backup::forgetting::Route;
 use crate::backup::target::target_error;
 
 fn refused(fork: &ForkJobRequest, why: &str) -> RequestError {
@@ -35,7 +36,8 @@ impl Restorer {
     ) -> Result<Option<RestoreDone>, RequestError> {
         request.no_schedules = true;
         let (target, restoring) = self.open(&request).await?;
-        let mut plan = Plan::of(&target, &request).await?;
+        let scope = Scope::of(&swap.name);
+        let mut plan = self.plan(&target, &request, Route { saved, source, destination: &scope }).await?;
         namespace::adopt(&mut plan.content, saved, source)?;
         plan.content.jobs.retain(|job| job.name == fork.source);
         let state_table = table_of(&fork.source).ok_or_else(|| refused(fork, "its name is too long"))?;
@@ -44,7 +46,6 @@ impl Restorer {
         let described = Description::read(&target, &plan.content, &state_table, then.clock()).await;
         let described = described.map_err(|error| target_error(&error))?.filter(|_| !then.incomplete);
         let described = described.ok_or_else(|| lacks("its layers"))?;
-        let scope = Scope::of(&swap.name);
         let mut names = new_names(&described, fork, scope == *source)?;
         let new_state_table =
             table_of(&fork.name).ok_or_else(|| refused(fork, "the new name is too long"))?;

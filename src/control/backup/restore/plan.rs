@@ -5,7 +5,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use evershard_checkpoint::manifest::{Ancestor, Content, Descent, Standing};
-use evershard_checkpoint::name::CheckpointName;
 use evershard_checkpoint::target::Target;
 use evershard_meta::state::serving;
 use evershard_meta::steps::sums_steps;
@@ -37,6 +36,8 @@ pub(super) struct Plan {
     pub(super) notes: Option<(u32, Vec<(Note, String)>)>,
     /// In a fork: the name of the run that is copied.
     pub(super) copy_of: String,
+    /// How many records of forgotten ids the cluster had when the plan was made.
+    pub(super) forgettings: usize,
     clock_ms: u64,
     /// By table.
     clocks: BTreeMap<u32, u64>,
@@ -47,13 +48,11 @@ pub(super) struct Plan {
 impl Plan {
     pub(super) async fn of(
         target: &Target,
+        mut content: Content,
         request: &RestoreCheckpointRequest,
+        forgettings: usize,
     ) -> Result<Self, RequestError> {
-        let name: CheckpointName = request
-            .name
-            .parse()
-            .map_err(|error| RequestError::new(ErrorKind::Invalid, format!("{error}")))?;
-        let mut content = target.get_manifest(&name).await.map_err(|error| target_error(&error))?;
+        let name = content.name.clone();
         for job in content.jobs.iter_mut().filter(|_| request.no_schedules) {
             let definition = job.decode().map_err(|error| corrupt(&job.name, &error))?;
             job.definition = prost::Message::encode_to_vec(&JobDefinition {
@@ -98,6 +97,7 @@ impl Plan {
             outside_writes,
             notes: None,
             copy_of: String::new(),
+            forgettings,
             clock_ms,
             clocks,
             job_data,

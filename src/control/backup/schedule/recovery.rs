@@ -54,7 +54,7 @@ const WAIT_MAX: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(5);
 
 /// The directory of a run's points, unless the cluster has no target.
-pub(super) fn url_of(config: &ServerConfig, recovery: &Recovery) -> Option<String> {
+pub(in crate::backup) fn url_of(config: &ServerConfig, recovery: &Recovery) -> Option<String> {
     Some(format!("{}/run-{:016x}", config.recovery_target()?.trim_end_matches('/'), recovery.number))
 }
 
@@ -237,6 +237,7 @@ impl RecoveryPoints {
             if let Some(left) = report.map_err(|error| target_error(&error))?.files_left {
                 return Err(RequestError::new(ErrorKind::Unavailable, left.to_string()));
             }
+            evershard_checkpoint::forget::remove_all(&target).await.map_err(|error| target_error(&error))?;
             if let Some(path) = url::Url::parse(&url)
                 .ok()
                 .filter(|it| it.scheme() == "file")

@@ -63,7 +63,7 @@ const PARTIAL: [Fault; 3] = [Fault::Mtu, Fault::CutClients, Fault::Bridge];
 const LOST_CALLS: [Fault; 4] = [Fault::CutClients, Fault::DropReplies, Fault::HalfOpen, Fault::Reset];
 
 /// The kinds that only the simulator has.
-pub(super) const SIMULATED: [&str; 32] = [
+pub(super) const SIMULATED: [&str; 33] = [
     "corrupt-block",
     "crash",
     "power-cut",
@@ -96,6 +96,7 @@ pub(super) const SIMULATED: [&str; 32] = [
     "new-stage",
     "other-writer",
     "promotion",
+    "forget",
 ];
 
 pub(super) const KINDS: &[Kind] = &[
@@ -327,6 +328,10 @@ pub(super) const KINDS: &[Kind] = &[
         expires: false,
     }),
     kind("promotion", |_| Operation::Unattended { recovery: Recovery::Promotion, expires: false }),
+    kind("forget", |dice| Operation::Unattended {
+        recovery: Recovery::Forget(dice.random.random()),
+        expires: false,
+    }),
 ];
 
 /// Draws the arguments of operations.

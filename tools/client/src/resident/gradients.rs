@@ -81,6 +81,20 @@ impl<'a> Gradients<'a> {
         Ok(ready)
     }
 
+    /// New weights, which take the place of gradients.
+    ///
+    /// # Errors
+    /// INVALID unless the ids ascend, and each has a finite row.
+    pub(super) fn of_weights(table: &'a Table, ids: &'a [u64], weights: &'a [f32]) -> Result<Self, Error> {
+        let dim = table.dim();
+        if !ids.is_sorted_by(|a, b| a < b) || weights.len() != ids.len() * dim || !are_finite(weights) {
+            return Err(Error::invalid(
+                "a write to resident rows needs ascending ids, each with a finite row",
+            ));
+        }
+        Ok(Gradients { table, ids: ids.into(), values: weights.into(), dim, occurrences: Vec::new() })
+    }
+
     pub(super) fn into_cleaned(self) -> Cleaned {
         let occurrences = (0..self.ids.len()).map(|at| self.occurrences(at)).collect();
         Cleaned { table: self.table.number(), ids: self.ids.into(), occurrences, values: self.values.into() }

@@ -35,6 +35,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use evershard_proto::cluster_version::CLUSTER_VERSION_RESIDENT_ROWS;
+use evershard_proto::push_body::Operation;
 use futures_util::future::try_join_all;
 use tokio::sync::mpsc;
 
@@ -178,10 +179,47 @@ impl ResidentRows {
             let work = BTreeMap::from_iter(
                 gradients.iter().zip(found).map(|(one, found)| (found.table, (one, found))),
             );
-            update::train(&mut state.cache, &work, (state.clock, &state.rates), &self.shared.threads);
+            update::apply(
+                &mut state.cache,
+                Operation::Gradient,
+                &work,
+                (state.clock, &state.rates),
+                &self.shared.threads,
+            );
             Ok(())
         });
         trained.await?.ok_or_else(|| Error::invalid("a worker must follow the first one before it trains"))?
+    }
+
+    /// Whether the open step has trained any rows, so that [`ResidentRows::assign`] can be part of it.
+    #[must_use]
+    pub fn has_open_step(&self) -> bool {
+        self.shared.lock().has_open_step
+    }
+
+    /// Replaces weights as a part of the open step, as the servers would just after that step. The ids must ascend.
+    ///
+    /// # Errors
+    /// As [`ResidentRows::lookup`]. INVALID unless the step has trained, or for a weight that is not finite.
+    pub async fn assign(&self, table: &Table, ids: &[u64], weights: &[f32]) -> Result<(), Error> {
+        let weights = Gradients::of_weights(table, ids, weights)?;
+        let refusal = || Error::invalid("a write to resident rows must follow the update of their step");
+        if !self.has_open_step() {
+            return Err(refusal());
+        }
+        let wanted = [(table, ids)];
+        let assigned = self.with_rows(&wanted, |state, found| {
+            let work = BTreeMap::from([(found[0].table, (&weights, &found[0]))]);
+            update::apply(
+                &mut state.cache,
+                Operation::Set,
+                &work,
+                (state.clock, &state.rates),
+                &self.shared.threads,
+            );
+            state.cache.places.outdate();
+        });
+        assigned.await?.ok_or_else(refusal)
     }
 
     /// Ends the open step, where a stepwise worker would tick, and evicts rows down to the capacity.

@@ -32,8 +32,8 @@ pub(super) struct Entry {
     pub(super) is_used: bool,
     /// Where an accelerator has it, or [`NOWHERE`].
     pub(super) place: u32,
-    /// It has expired since the accelerator got it.
-    pub(super) has_expired: bool,
+    /// It has expired or was assigned since the accelerator got it.
+    pub(super) is_stale: bool,
 }
 
 impl Entry {
@@ -168,7 +168,7 @@ impl TableRows {
             && schema.rules().is_expired(notes, ages.of(entry.key).expired_below)
         {
             entry.set_header(ABSENT);
-            entry.has_expired = true;
+            entry.is_stale = true;
             let words = &mut floats[..layout.shape.dim as usize];
             schema.fill_new_words(id_of(schema.number(), entry.key), words, wide);
         }
@@ -191,15 +191,8 @@ impl TableRows {
             let floats = Vec::with_capacity(rows * floats.len());
             self.blocks.push(Block { entries: Vec::with_capacity(rows), floats });
         }
-        let mut entry = Entry {
-            key,
-            changed_in: 0,
-            steps: 0,
-            flags: 0,
-            is_used: true,
-            place: NOWHERE,
-            has_expired: false,
-        };
+        let mut entry =
+            Entry { key, changed_in: 0, steps: 0, flags: 0, is_used: true, place: NOWHERE, is_stale: false };
         entry.set_header(header);
         let block = &mut self.blocks[self.layout.block_of(slot)];
         block.entries.push(entry);

@@ -1,4 +1,4 @@
-//! Applies one step's gradients to resident rows, on several threads.
+//! Applies one step's gradients, or new weights, to resident rows, on several threads.
 //!
 //! A row's update depends on no other row, so the bits do not depend on how the work is divided.
 
@@ -25,6 +25,7 @@ struct TableStep<'a> {
     schema: &'a TableSchema,
     layout: Layout,
     ages: &'a Ages,
+    operation: Operation,
     gradients: &'a Gradients<'a>,
     lr: Option<f32>,
     clock: u64,
@@ -49,8 +50,9 @@ struct Changed {
 }
 
 /// `work` has each table's gradients and their slots, by the table's number.
-pub(super) fn train(
+pub(super) fn apply(
     cache: &mut Cache,
+    operation: Operation,
     work: &BTreeMap<u32, (&Gradients<'_>, &Found)>,
     (clock, rates): (u64, &Rates),
     threads: &Threads,
@@ -63,12 +65,24 @@ pub(super) fn train(
     let mut jobs = Vec::new();
     let mut floats = 0;
     for ((table, gradients), items) in tables.zip(&mut items) {
-        table.begin_step(clock);
+        if operation == Operation::Gradient {
+            table.begin_step(clock);
+        }
         let TableRows { schema, layout, ages, blocks, .. } = table;
         let rate = rates.0.get(&schema.number()).zip(schema.optimizer());
         let lr = rate.map(|((_, lr), optimizer)| optimizer.scheduled(*lr, clock));
         floats += items.len() * layout.shape.floats();
-        let step = TableStep { schema, layout: *layout, ages, gradients, lr, clock, open_span, applied_span };
+        let step = TableStep {
+            schema,
+            layout: *layout,
+            ages,
+            operation,
+            gradients,
+            lr,
+            clock,
+            open_span,
+            applied_span,
+        };
         divide(step, blocks, items, &mut jobs);
     }
     for Changed { table, keys, committing } in threads.map(floats, jobs, Job::run) {
@@ -110,9 +124,10 @@ fn divide<'a>(
 
 impl Job<'_> {
     fn run(self) -> Changed {
-        let TableStep { schema, layout, ages, gradients, lr, clock, open_span, applied_span } = self.step;
+        let TableStep { schema, layout, ages, operation, gradients, lr, clock, open_span, applied_span } =
+            self.step;
         // A shard gives a hold only with this arithmetic.
-        let mut update = RecordUpdate::new(schema, Operation::Gradient, Arithmetic::Saturating, lr, clock);
+        let mut update = RecordUpdate::new(schema, operation, Arithmetic::Saturating, lr, clock);
         let mut changed = Changed { table: schema.number(), keys: Vec::new(), committing: 0 };
         let mut values = vec![0.0; schema.dim() as usize];
         for &(slot, at) in self.items {
@@ -140,6 +155,7 @@ impl Job<'_> {
                 }
             }
             entry.set_header(header);
+            entry.is_stale = true;
             let changed_in = std::mem::replace(&mut entry.changed_in, open_span);
             if changed_in != open_span {
                 changed.keys.push(entry.key);

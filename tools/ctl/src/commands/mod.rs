@@ -1,6 +1,7 @@
 //! The commands: a folder per noun, a file per verb.
 
 pub(crate) mod certs;
+pub(crate) mod channel;
 pub(crate) mod checkpoint;
 pub(crate) mod cluster;
 pub(crate) mod completions;
@@ -10,6 +11,7 @@ pub(crate) mod job;
 pub(crate) mod man;
 pub(crate) mod namespace;
 pub(crate) mod node;
+pub(crate) mod release;
 pub(crate) mod runs;
 pub(crate) mod scrub;
 pub(crate) mod shard;
@@ -63,6 +65,8 @@ async fn ask(global: &Global, command: &Command) -> Result<ExitCode, CtlError> {
         Command::Job(command) => job::run(global, command).await,
         Command::Run(command) => runs::run(global, command).await,
         Command::Checkpoint(command) => checkpoint::run(global, command).await,
+        Command::Release(command) => release::run(global, command).await,
+        Command::Channel(command) => channel::run(global, command).await,
         Command::Scrub(args) => scrub::run(global, args).await,
         Command::Cluster(command) => cluster::run(global, command).await,
     }

@@ -257,6 +257,11 @@ fn meta_command(payload: &[u8]) -> Words {
         }
         Command::RecordRecoveryPoint(_) => words("run", "a recovery point is complete"),
         Command::ProposeTextKey(_) => words("run", "a key for stored text is proposed"),
+        Command::MarkWrites(_) => words("run", "its direct writes are marked"),
+        Command::RecordForgetting(record) => {
+            words("table", format!("{} ids are forgotten", record.row_ids().count()))
+        }
+        Command::FinishForgetting(_) => words("table", "the rows of forgotten ids are removed"),
         Command::ForgetRecovery(_) => words("run", "its recovery points are deleted"),
         Command::SwapRun(swap) => {
             words("run", format!("job {} is set aside, and job {} returns", swap.job, swap.returning_job))

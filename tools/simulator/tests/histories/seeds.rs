@@ -9,7 +9,7 @@ use crate::support::Run;
 /// Another kind changes the history of every seed. These have a fixed history instead.
 const WITHOUT: &str = "--without=restore-job,fenced-upload,cluster-schedule,return-volume,replace-frozen,crash-loop,\
                        idle-copy,live-schedule,lose-host,rewind,go-back,launch,share-target,fenced-write,come-back,\
-                       fork,new-stage,other-writer,promotion,resident,resident-death";
+                       fork,new-stage,other-writer,promotion,forget,resident,resident-death";
 
 #[test]
 fn generated_histories_match_the_model() {

@@ -72,6 +72,20 @@ fn a_rewind_finds_its_ancestor_through_promotions_beside_a_recovery_and_a_failov
 }
 
 #[test]
+fn forgotten_rows_stay_away_beside_a_split_and_a_failover() {
+    let forget = |spans, erases| {
+        step(spans, json!({"unattended": {"recovery": {"forget": erases}, "expires": false}}))
+    };
+    let steps = [
+        forget(2, true),
+        step(0, json!({"split": {"shard": 0}})),
+        forget(1, false),
+        step(0, json!({"fault": {"fault": "kill", "target": "meta-leader", "shard": 0, "millis": 500}})),
+    ];
+    assert_eq!(Run::of(&history(1, 3, 2, &steps)).expect_valid()["operations"]["unattended"], 2);
+}
+
+#[test]
 fn runs_are_forked_and_change_their_tables_beside_a_split_and_a_failover() {
     let beside =
         |spans, recovery| step(spans, json!({"unattended": {"recovery": recovery, "expires": false}}));

@@ -8,7 +8,7 @@
 //! an updated row only arrive with a snapshot. The caller must:
 //! - make one call at a time, and carry out its result before the next, apart from those of `background`;
 //! - store each snapshot before it takes another;
-//! - store a snapshot before [`ResidentRows::lookup`], and never call [`ResidentRows::train`].
+//! - store a snapshot before [`ResidentRows::lookup`] and [`ResidentRows::assign`], and never call [`ResidentRows::train`].
 
 mod background;
 mod places;
@@ -180,7 +180,7 @@ fn touch(table: &TableRows, found: &Found, places: &mut Places) -> (usize, Vec<u
     let touch = |slot: &usize| {
         let entry = table.row(*slot).0;
         owners[entry.place as usize].used_in = places.call;
-        if entry.has_expired { NOWHERE } else { entry.place }
+        if entry.is_stale { NOWHERE } else { entry.place }
     };
     (pool, found.slots.iter().map(touch).collect())
 }
@@ -194,7 +194,7 @@ fn bring(
 ) -> u32 {
     let known = *tables[&number].row(slot).0;
     // Another lookup of this call has brought it.
-    if known.place != NOWHERE && !known.has_expired {
+    if known.place != NOWHERE && !known.is_stale {
         return known.place;
     }
     let place = if known.place == NOWHERE { places.claim(pool, tables) } else { known.place };
@@ -202,7 +202,7 @@ fn bring(
     let Some(table) = tables.get_mut(&number) else { return NOWHERE };
     let entry = table.row_mut(slot).0;
     entry.place = place;
-    entry.has_expired = false;
+    entry.is_stale = false;
 
     let start = arrivals.floats.len();
     arrivals.floats.resize(start + arrivals.width.floats, 0.0);

@@ -97,6 +97,11 @@ impl Places {
         Places { pools: Vec::new(), outdated_call: self.call, backlog: Backlog::default(), ..*self }
     }
 
+    /// Follows a change of rows on the host, which the places that were given so far lack.
+    pub(in crate::resident) fn outdate(&mut self) {
+        self.outdated_call = self.call;
+    }
+
     /// The position of the table's pool, which the first call makes.
     pub(super) fn pool_of(&mut self, schema: &TableSchema) -> usize {
         let width = Width::of(schema);

@@ -8,7 +8,7 @@ use std::process::ExitCode;
 
 use evershard::TableDefinition;
 use evershard_checkpoint::export::constant_of;
-use evershard_checkpoint::follow::{Changes, Feed, Sink, Token};
+use evershard_checkpoint::follow::{Changes, Sink, Token};
 use evershard_checkpoint::manifest::Content;
 use serde_json::{Value, json};
 
@@ -21,12 +21,12 @@ pub(super) async fn run(global: &Global, args: &FeedArgs) -> Result<ExitCode, Ct
         "" => Token::default(),
         text => text.parse::<Token>().map_err(|error| CtlError::Usage { what: error.to_string() })?,
     };
-    let mut feed = Feed::new(super::open(global, &args.from)?);
+    let mut feed = args.feed(super::open(global, &args.from)?);
     let mut events = Events(BufWriter::new(std::io::stdout()));
     loop {
         match args.newest(&mut feed).await? {
             Some(content) if !token.is_at(&content) => {
-                super::follow::note_skipped(&token, &content);
+                super::follow::note_skipped(&feed, &token, &content);
                 feed.advance(&mut token, &content, &mut events).await?;
                 if args.once && token.is_at(&content) {
                     return Ok(ExitCode::SUCCESS);

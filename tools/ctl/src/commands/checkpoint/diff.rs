@@ -193,8 +193,8 @@ pub(crate) async fn run(global: &Global, args: &DiffArgs) -> Result<ExitCode, Ct
     let target_b =
         args.from_b.as_ref().map_or_else(|| Ok(target_a.clone()), |url| super::open(global, url))?;
     let (content_a, content_b) = (
-        patience::manifest(global, &target_a, &args.a).await?,
-        patience::manifest(global, &target_b, &args.b).await?,
+        patience::readable(global, &target_a, &args.a).await?,
+        patience::readable(global, &target_b, &args.b).await?,
     );
     let a = Side { target: &target_a, content: &content_a };
     let b = Side { target: &target_b, content: &content_b };

@@ -131,7 +131,7 @@ fn view<'a>(name: &'a CheckpointName, done: &'a Exported) -> ExportView<'a> {
 
 pub(crate) async fn run(global: &Global, args: &ExportArgs) -> Result<ExitCode, CtlError> {
     let target = super::open(global, &args.from)?;
-    let content = patience::manifest(global, &target, &args.name).await?;
+    let content = patience::readable(global, &target, &args.name).await?;
     let since = match &args.since {
         Some(name) => Some(patience::manifest(global, &target, name).await?),
         None => None,

@@ -14,6 +14,7 @@ use clap::Args;
 use evershard::{Client, ErrorKind, JobOptions};
 use evershard_checkpoint::follow::{Feed, Token};
 use evershard_checkpoint::manifest::Content;
+use evershard_checkpoint::name::CheckpointName;
 use evershard_checkpoint::target::Target;
 use evershard_proto::namespace::Scope;
 use serde_json::json;
@@ -33,6 +34,9 @@ pub(crate) struct FeedArgs {
     /// The directory or bucket.
     #[arg(long, value_name = "URL")]
     pub(super) from: String,
+    /// Follow only the releases to which this channel points, and only the tables of their run.
+    #[arg(long, value_name = "NAME")]
+    channel: Option<CheckpointName>,
     /// Stop at the newest checkpoint, instead of waiting for more.
     #[arg(long)]
     pub(super) once: bool,
@@ -42,10 +46,20 @@ pub(crate) struct FeedArgs {
 }
 
 impl FeedArgs {
+    pub(super) fn feed(&self, target: Target) -> Feed {
+        match self.channel.clone() {
+            Some(channel) => Feed::of_channel(target, channel),
+            None => Feed::new(target),
+        }
+    }
+
     /// `None` while there is no checkpoint yet, which is an error with `--once`.
     pub(super) async fn newest(&self, feed: &mut Feed) -> Result<Option<Arc<Content>>, CtlError> {
         match feed.newest().await? {
-            None if self.once => Err(CtlError::NoCheckpoint),
+            None if self.once => Err(self
+                .channel
+                .as_ref()
+                .map_or(CtlError::NoCheckpoint, |name| CtlError::NoChannel(name.to_string()))),
             newest => Ok(newest),
         }
     }
@@ -76,6 +90,7 @@ checkpoints that were copied there, replayed, or written by an older release.
 
 Examples:
   evershardctl --endpoints serving:7400 checkpoint follow --from s3://bucket/model
+  evershardctl --endpoints serving:7400 checkpoint follow --from s3://bucket/model --channel production
   evershardctl --namespace serving checkpoint follow --from file:///ckpt --from-namespace default --once")]
 pub(crate) struct FollowArgs {
     #[command(flatten)]
@@ -92,8 +107,8 @@ pub(crate) struct FollowArgs {
 }
 
 /// Says that a feed leaves a checkpoint out.
-pub(super) fn note_skipped(token: &Token, content: &Content) {
-    if !token.accepts(content) {
+pub(super) fn note_skipped(feed: &Feed, token: &Token, content: &Content) {
+    if !feed.accepts(token, content) {
         eprintln!(
             "skipping checkpoint {}: its cluster, {}, is not the source and was not restored from it. To follow that \
              cluster, pass --new-source once, or begin without a token",
@@ -107,7 +122,7 @@ pub(super) async fn run(global: &Global, args: &FollowArgs) -> Result<ExitCode, 
     if source.is_all() || global.namespace.is_all() {
         return Err(CtlError::Usage { what: "follow one namespace at a time, not '*'".into() });
     }
-    let mut feed = Feed::new(Target::open(&args.feed.from)?.of_scope(source));
+    let mut feed = args.feed.feed(Target::open(&args.feed.from)?.of_scope(source));
     let connection = Connection::open(global).await?;
     let addresses = Vec::from_iter(connection.nodes().map(|(_, node)| node.address.as_str())).join(",");
     let mut reported = String::new();
@@ -202,7 +217,7 @@ async fn apply(
         if *new_source {
             token.forget_source();
         }
-        note_skipped(&token, content);
+        note_skipped(feed, &token, content);
         feed.advance(&mut token, content, &mut copy).await?;
         *new_source = false;
         Ok(token.is_at(content).then_some(copy.counts()))

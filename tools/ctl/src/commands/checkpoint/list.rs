@@ -41,6 +41,9 @@ struct CheckpointView {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     incomplete: Vec<String>,
     hold_ms: f64,
+    /// If it is a release: of which run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    release_of: Option<String>,
     #[serde(skip_serializing_if = "String::is_empty")]
     problem: String,
 }
@@ -61,7 +64,8 @@ impl CheckpointView {
         let mark = |jobs: &[String], mark| if jobs.contains(job) { mark } else { "" };
         let (incomplete, abandoned) =
             (mark(&self.incomplete, " (incomplete)"), mark(&self.abandoned, " (abandoned)"));
-        format!("{} {position}{incomplete}{abandoned}", evershard_health::display_name(job))
+        let released = mark(self.release_of.as_slice(), " (release)");
+        format!("{} {position}{incomplete}{abandoned}{released}", evershard_health::display_name(job))
     }
 }
 
@@ -82,6 +86,7 @@ pub(crate) async fn run(global: &Global, target: &Target) -> Result<ExitCode, Ct
             abandoned: Vec::new(),
             incomplete: Vec::new(),
             hold_ms: 0.0,
+            release_of: None,
             problem: String::new(),
         };
         match patience::manifest(global, target, &listed.name).await {
@@ -91,6 +96,7 @@ pub(crate) async fn run(global: &Global, target: &Target) -> Result<ExitCode, Ct
                 (view.tables, view.hold_ms) = (content.tables.len(), content.hold_ms);
                 view.rows = content.tables.iter().map(|table| table.rows).sum();
                 view.steps = content.jobs.iter().map(|job| (job.name.clone(), job.step)).collect();
+                view.release_of = content.release.as_ref().map(|release| release.run.clone());
                 view.incomplete = content.incomplete_jobs();
                 for job in &content.jobs {
                     view.runs.extend(job.position().map(|position| (job.name.clone(), position.into())));

@@ -3,11 +3,12 @@
 mod changes;
 mod create;
 mod diff;
+mod erase;
 mod events;
 mod export;
 mod follow;
 mod list;
-mod patience;
+pub(super) mod patience;
 mod point;
 mod prune;
 mod reach;
@@ -30,7 +31,7 @@ use crate::error::CtlError;
 /// Manage checkpoints in a directory or bucket.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "\
-The commands list, show, verify, diff, export, delete and prune need no cluster.
+The commands list, show, verify, diff, export, delete, prune and erase need no cluster.
 
 URLs: a URL is refused if a part of it would be dropped or changed, because two runs could then share a target
 without knowing. That applies to # (write %23), %2F, control characters, a trailing space, a backslash in a
@@ -112,6 +113,7 @@ Example:
     Prune(prune::PruneArgs),
     /// Delete checkpoints by name, and the files that no other checkpoint needs.
     Delete(prune::DeleteArgs),
+    Erase(erase::EraseArgs),
 }
 
 pub(crate) async fn run(global: &Global, command: &CheckpointCommand) -> Result<ExitCode, CtlError> {
@@ -129,6 +131,7 @@ pub(crate) async fn run(global: &Global, command: &CheckpointCommand) -> Result<
         }
         CheckpointCommand::Diff(args) => diff::run(global, args).await,
         CheckpointCommand::Export(args) => export::run(global, args).await,
+        CheckpointCommand::Erase(args) => erase::run(global, args).await,
         CheckpointCommand::Prune(args) => prune::run(global, args).await,
         CheckpointCommand::Delete(args) => prune::delete(global, args).await,
     }
@@ -146,7 +149,7 @@ fn warn_incomplete(checkpoint: &str, jobs: &[String]) {
 }
 
 /// Opens the selected namespace's checkpoints under `url`.
-fn open(global: &Global, url: &str) -> Result<Target, CtlError> {
+pub(super) fn open(global: &Global, url: &str) -> Result<Target, CtlError> {
     Ok(Target::open(url)?.of_scope(&global.namespace))
 }
 

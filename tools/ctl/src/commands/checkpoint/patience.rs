@@ -5,6 +5,7 @@
 use std::future::Future;
 use std::time::Duration;
 
+use evershard_checkpoint::forget;
 use evershard_checkpoint::manifest::Content;
 use evershard_checkpoint::name::CheckpointName;
 use evershard_checkpoint::target::{Cause, Target, TargetError};
@@ -17,7 +18,7 @@ use crate::cli::Global;
 const SILENT_FOR: Duration = Duration::from_secs(2);
 
 /// The manifest of a checkpoint.
-pub(super) async fn manifest(
+pub(crate) async fn manifest(
     global: &Global,
     target: &Target,
     name: &CheckpointName,
@@ -25,8 +26,19 @@ pub(super) async fn manifest(
     within(global, target, "manifests", target.get_manifest(name)).await
 }
 
+/// The same, for a reader of its rows. The forgotten ones are hidden, and do not count.
+pub(super) async fn readable(
+    global: &Global,
+    target: &Target,
+    name: &CheckpointName,
+) -> Result<Content, TargetError> {
+    let mut content = manifest(global, target, name).await?;
+    told(target, forget::hide_and_count(target, &mut content)).await?;
+    Ok(content)
+}
+
 /// What `work` reads of `path`, if it does in time.
-pub(super) async fn within<T>(
+pub(crate) async fn within<T>(
     global: &Global,
     target: &Target,
     path: &str,

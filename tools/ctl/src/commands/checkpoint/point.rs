@@ -9,7 +9,7 @@ use evershard_proto::v1::{ReplayToIndexes, ReplayToStep, ShardIndex};
 #[group(id = "point", multiple = false)]
 pub(super) struct PointArgs {
     /// Replay until the job has this clock, which is not run.step. The tables of a synchronous job (staleness 0) are
-    /// bit-exact, but dense layers are not replayed: for a run, use `run rewind`.
+    /// bit-exact, but a stepwise run's dense layers are not replayed: for that, use `run rewind`.
     #[arg(long, value_name = "JOB:CLOCK", value_parser = step)]
     to_step: Option<ReplayToStep>,
     /// Replay to a time, such as 2026-12-20T09:30:00Z or 2026-12-20T10:30:00+01:00, or Unix milliseconds.

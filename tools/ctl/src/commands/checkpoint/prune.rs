@@ -12,6 +12,7 @@ use evershard_checkpoint::name::CheckpointName;
 use evershard_checkpoint::prune::{
     FilesLeft, Keep, KeepError, PruneOptions, PruneReport, plan, prune, remove,
 };
+use evershard_checkpoint::release::Channel;
 use evershard_checkpoint::target::{Target, TargetError};
 use indicatif::ProgressBar;
 use serde::Serialize;
@@ -269,6 +270,13 @@ pub(crate) async fn delete(global: &Global, args: &DeleteArgs) -> Result<ExitCod
             // A damaged one can be deleted.
             Err(error) if !error.is_damage() => return Err(error.into()),
             _ => {}
+        }
+    }
+    for channel in patience::within(global, &target, "channels", Channel::all(&target)).await? {
+        if let Some(name) = channel.release().filter(|name| args.names.contains(name)) {
+            let what =
+                format!("channel {} points to {name}: move or remove that channel first", channel.name);
+            return Err(CtlError::Conflict(what));
         }
     }
     announce(global, &target);

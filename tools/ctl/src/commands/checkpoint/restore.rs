@@ -91,7 +91,7 @@ pub(crate) struct RestoreArgs {
     /// Continue even if a shard cannot be sealed because a majority of its replicas is lost.
     #[arg(long)]
     force: bool,
-    /// Restore the jobs without their checkpoint schedules, as in a drill. Needs cluster version 10.
+    /// Restore the jobs without their checkpoint schedules, as in a drill.
     #[arg(long)]
     no_schedules: bool,
     /// Skip the confirmation prompt.

@@ -29,9 +29,9 @@ pub(crate) enum RunCommand {
 Goodput is the share of the time since the first step that was not lost to restarts, stalls and discarded
 steps. A stall is a gap of more than 2 s and five usual steps, whatever its cause, so a long validation counts.
 Discarded steps count at the run's mean step time. The time after an orderly end does not count, and neither
-does waiting for a stream. Below cluster version 12, the history starts over under each meta leader.
+does waiting for a stream.
 
-A restart repeats the step that was interrupted. The column `repeated ids` says whether that step looked up the
+A restart repeats the steps since the last commit. The column `repeated ids` says whether they looked up the
 same ids again. If they are different, the data did not continue where it was.
 
 For a run that `torchrun --rdzv-backend evershard` has started, it also lists the hosts, spares and takeovers.

@@ -2,6 +2,7 @@
 
 mod clear;
 mod drop;
+mod forget;
 mod get;
 mod import;
 mod list;
@@ -46,6 +47,7 @@ Example:
     Scan(scan::ScanArgs),
     Import(import::ImportArgs),
     SetOptimizer(set_optimizer::SetOptimizerArgs),
+    Forget(forget::ForgetArgs),
     /// Remove all rows but keep the table definition. Later pulls return initial values.
     #[command(after_help = "Example:\n  evershardctl table clear items --yes")]
     Clear {
@@ -74,6 +76,7 @@ pub(crate) async fn run(global: &Global, command: &TableCommand) -> Result<ExitC
         TableCommand::Scan(args) => scan::run(global, args).await,
         TableCommand::Import(args) => import::run(global, args).await,
         TableCommand::SetOptimizer(args) => set_optimizer::run(global, args).await,
+        TableCommand::Forget(args) => forget::run(global, args).await,
         TableCommand::Clear { table, yes } => clear::run(global, table, *yes).await,
         TableCommand::Drop { table, yes } => drop::run(global, table, *yes).await,
     }

@@ -7,6 +7,7 @@ mod cluster_schedule;
 mod come_back;
 mod fenced_upload;
 mod fenced_write;
+mod forget;
 mod fork;
 mod going_back;
 mod launch;
@@ -47,6 +48,8 @@ pub(crate) enum Recovery {
     /// With the delay of the write, in milliseconds.
     OtherWriter(Option<u64>),
     Promotion,
+    /// Whether the checkpoints are erased too.
+    Forget(bool),
 }
 
 enum Failure {
@@ -99,6 +102,7 @@ pub(crate) async fn run(turn: &Turn<'_>, recovery: Recovery, expires: bool) -> O
         Recovery::NewStage(seed) => Box::pin(new_stage::run(&project, seed)).await,
         Recovery::OtherWriter(delay_ms) => Box::pin(other_writer::run(&project, delay_ms)).await,
         Recovery::Promotion => Box::pin(promotion::run(&project)).await,
+        Recovery::Forget(erases) => Box::pin(forget::run(&project, erases)).await,
         Recovery::Launch => Box::pin(launch::run(&project)).await,
         Recovery::ClusterSchedule => Box::pin(cluster_schedule::run(&project)).await,
     };

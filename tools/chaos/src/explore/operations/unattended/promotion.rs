@@ -45,7 +45,7 @@ pub(super) async fn run(project: &Project<'_>) -> Attempt {
 }
 
 /// One start takes one step.
-async fn train(project: &Project<'_>, name: &str, gain: u16) -> Attempt {
+pub(super) async fn train(project: &Project<'_>, name: &str, gain: u16) -> Attempt {
     let mut run = project.start_named_run(name, gain).await?;
     run.step().await?;
     run.upload().await?;
