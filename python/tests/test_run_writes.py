@@ -4,12 +4,16 @@ import contextlib
 import copy
 import os
 import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
 
 import forks
 import hosts
 import pytest
 import torch
+from conftest import NO_RECOVERY_POINTS
 from daily_models import Crash
+from teams import eventually
 from test_run import team  # noqa: F401
 from torch import nn
 
@@ -17,6 +21,8 @@ import evershard as es
 import evershard.torch as est
 from evershard._run.stored import trailing_writes
 from evershard._run.weights.weights import Weights
+from evershard._step.holder import Holder
+from evershard._step.spans import Spans
 
 # ruff: noqa: F811
 ROWS, EPOCHS = 12, 2
@@ -92,7 +98,7 @@ def assert_equal(found, expected):
 
 def as_if_killed(weights, error):
     """In place of `rolling_back`. The process loses its memory, and the cluster stays as it is."""
-    weights._trailing.drop()
+    weights._step_writes.drop()
     return contextlib.nullcontext()
 
 
@@ -107,9 +113,9 @@ def crash(*_):
     raise Crash
 
 
-def complete_nothing(cluster, name, stored, written, complete=trailing_writes.complete):
+def complete_nothing(cluster, name, epoch, stored, written, complete=trailing_writes.complete):
     """Dies when a step is committed, and the table lacks the writes that have followed it."""
-    return crash() if written else complete(cluster, name, stored, written)
+    return crash() if written else complete(cluster, name, epoch, stored, written)
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -117,6 +123,8 @@ def test_writes_give_the_weights_of_pytorch_through_restarts(team, monkeypatch, 
     expected = train(team, "calm", **KINDS[kind])
     torch.testing.assert_close(expected, in_pytorch())
     for crash_at in (("top", 0), ("after step", 1), None, ("top", 2), ("epoch end", 3), ("top", 4), ("end", 6)):
+        if crash_at is None and kind == "resident":
+            continue
         with killed(monkeypatch) as patch:
             if crash_at is None:
                 patch.setattr(trailing_writes, "complete", complete_nothing)
@@ -197,7 +205,7 @@ def test_reads_see_a_write_that_follows_the_step(team, kind):
 def test_a_checkpoint_of_the_step_has_its_trailing_writes(team, monkeypatch, tmp_path):
     with killed(monkeypatch) as patch:
         patch.setattr(trailing_writes, "complete", crash)
-        train(team)
+        train(team, resident=False)
     team.checkpoint(tmp_path.as_uri(), "first")
     expected = new_model()
     script(expected, adagrad(expected.parameters()), [0], lambda: BATCHES[:1], PLACES[:3])
@@ -207,6 +215,66 @@ def test_a_checkpoint_of_the_step_has_its_trailing_writes(team, monkeypatch, tmp
     team.fork("graph", "copy", checkpoint="first", url=tmp_path.as_uri())
     torch.testing.assert_close(train(team, "copy"), in_pytorch())
     assert (team.table("graph.0").pull(range(ROWS)) == before).all()
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_the_tables_of_a_checkpoint_have_the_writes_of_its_step(team, monkeypatch, tmp_path, kind):
+    """Exports and serving copies read only the tables."""
+    complete, url, taken = trailing_writes.complete, tmp_path.as_uri(), []
+
+    def take_checkpoint():
+        taken.append(pool.submit(other.checkpoint, url, "first"))
+        time.sleep(0.3)
+
+    def complete_late(*arguments):
+        take_checkpoint()
+        complete(*arguments)
+
+    monkeypatch.setattr(trailing_writes, "complete", complete_late)
+    other = es.connect(team.endpoints, namespace=team.namespace)
+    with other, ThreadPoolExecutor(1) as pool, open_run(team, **KINDS[kind]) as run:
+        script(run.module, run.optimizer, [0], lambda: run.batches(BATCHES[:1]), ["after step"], run.model)
+        expected = run.materialize()[0].weight
+        assert bool(taken) == (kind != "resident"), "resident rows carry the write"
+        (taken or [pool.submit(other.checkpoint, url, "first")])[0].result(60)
+    saved = [one for one in es.follow(url, once=True, namespace=team.namespace) if isinstance(one, es.RowsChanged)]
+    assert sum(len(one.ids) for one in saved) == ROWS
+    for one in saved:
+        assert_equal(torch.from_numpy(one.rows), expected[one.ids])
+
+
+def test_writes_after_the_step_need_no_commit_of_resident_rows(team, monkeypatch):
+    cuts, cut = [], Holder._cut
+    monkeypatch.setattr(Holder, "_cut", lambda *arguments: cuts.append(1) or cut(*arguments))
+    monkeypatch.setattr(Spans, "is_due", lambda *_: False)
+    monkeypatch.setattr(Spans, "is_overdue", lambda *_: False)
+    plain = new_model()
+    script(plain, adagrad(plain.parameters()), [0], lambda: BATCHES * 4, ["after step"])
+    with open_run(team) as run:
+        script(run.module, run.optimizer, [0], lambda: run.batches(BATCHES * 4), ["after step"], run.model)
+    torch.testing.assert_close(read(team), plain.state_dict())
+    assert len(cuts) <= 3
+
+
+def test_a_checkpoint_is_cut_again_if_the_run_has_written_meanwhile(binary, tmp_path, monkeypatch):
+    """Its shards are cut at different times, so it could have the write without the record that undoes it."""
+    hold, url = tmp_path / "hold", (tmp_path / "checkpoints").as_uri()
+    monkeypatch.setenv("EVERSHARD_FAILPOINTS", f"checkpoint::cut=hang@{hold}")
+    cluster = es.local(1, 2, durability="memory", server_args=[NO_RECOVERY_POINTS])
+    with cluster, ThreadPoolExecutor(1) as pool:
+        with es.connect(cluster.endpoints) as other, open_run(cluster, has_head=False) as run:
+            for ids in run.batches(BATCHES[:1]):
+                run.model(ids).sum().backward()
+                run.optimizer.step()
+            hold.touch()
+            taking = pool.submit(other.checkpoint, url, "during")
+            eventually(hold.with_suffix(".waits").exists)
+            shift(run.module, BATCHES[0])
+            hold.unlink()
+            taking.result(60)
+        expected = cluster.table("graph.0").pull(range(ROWS))
+        cluster.restore(url, "during")
+        assert (cluster.table("graph.0").pull(range(ROWS)) == expected).all()
 
 
 @pytest.mark.parametrize("kind", ["resident", "overlapped"])

@@ -94,7 +94,7 @@ class Resident(abc.ABC):
         return self.is_ahead and self._pid != os.getpid() and table in self.tables
 
     def lookup(self, items: list[tuple[TableHandle, Ids]]) -> list[Floats]:
-        with contextlib.nullcontext() if self.accelerator is None else self.accelerator.on_host():
+        with self._on_host():
             return self._open_rows().lookup(items)
 
     def pull(
@@ -130,6 +130,18 @@ class Resident(abc.ABC):
             except EvershardError:
                 self.has_open_step = was_open
                 raise
+
+    def can_assign(self, table: str) -> bool:
+        """Whether the open step has trained, and can therefore carry a write to this table."""
+        return self.rows is not None and table in self.tables and self.rows.has_open_step
+
+    def assign(self, table: str, ids: Ids, rows: Floats) -> None:
+        """Replaces weights as a part of the open step. The ids ascend."""
+        with self._lock, self._on_host():
+            self._open_rows().assign(self.tables[table], ids, rows.reshape(-1))
+
+    def _on_host(self) -> contextlib.AbstractContextManager[None]:
+        return contextlib.nullcontext() if self.accelerator is None else self.accelerator.on_host()
 
     def include(self, pushed: Sequence[TableHandle]) -> None:
         """Unless these tables are resident, makes them so, with all that the run trains."""

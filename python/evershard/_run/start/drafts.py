@@ -293,7 +293,7 @@ class Drafts:
         journal = Journal(member.cluster, member.name, worker.clock)
         names = [*self.numbers, *(plan.wanted.name for plan in plans)]
         with member.writing():
-            trailing_writes.recover(member.cluster, member.name, worker.clock)
+            trailing_writes.recover(member.cluster, member.name, worker.epoch, worker.clock)
             if not journal.lasts_into(member.stage):
                 journal.undo()
             member.table.write(Note.NEXT, {"drafts": list(map(rewriting.draft_name, names))})

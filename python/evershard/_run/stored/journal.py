@@ -13,10 +13,12 @@ overwrites, so a restart must undo it even after the script has ended. Only a ne
 from __future__ import annotations
 
 import secrets
+from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
 
+from evershard import _forgotten
 from evershard._local_state.snapshot import pack, unpack
 from evershard._local_state.table import ATTACHED, Note, StateTable, Stored
 from evershard._run.stored.lineage import Lineage
@@ -45,6 +47,8 @@ class Journal:
         self.is_paused = bool(note.get("is_paused"))
         #: Whether rows were saved, and none of them for a load.
         self.has_only_writes = bool(note.get("has_only_writes"))
+        #: By table: how many of its first rows a script has loaded before it has ended.
+        self._loaded: dict[str, int] = note.get("loaded", {})
         #: By table: the ids of the saved rows, once they were needed.
         self._saved_ids: dict[str, np.ndarray] = {}
 
@@ -78,6 +82,13 @@ class Journal:
         found = (with_pending and self._entries["pending"]) or self._entries["final"]
         return dict(self._read(found[0])) if found else None
 
+    def loaded_rows(self, table: str) -> int:
+        """How many of the table's first rows an earlier start has loaded at this clock, for good."""
+        if not self._loaded:
+            return 0
+        lineage = Lineage(self._cluster, self._name)
+        return max((count for name, count in self._loaded.items() if lineage.present_name(name) == table), default=0)
+
     def save_rows(self, table: Any, ids: np.ndarray, is_load: bool = True) -> None:
         """Precedes a write to these distinct ``uint64`` ids. It skips those that it has saved before."""
         saved = self._saved_rows()
@@ -85,8 +96,9 @@ class Journal:
         if (known := self._saved_ids.get(table.name)) is None:
             known = np.concatenate([ids[:0], *(self._read(one)[0].astype(np.uint64) for one in chunks)])
         ids = np.setdiff1d(ids, known, assume_unique=True)
+        mark = _forgotten.mark(self._cluster, table.name)
         for some in (ids[chunk].view(np.int64) for chunk in upload.chunks(len(ids), table.dim)):
-            chunks.append(tuple(self._attach((some, *table.pull(some.view(np.uint64), return_exists=True)))))
+            chunks.append(tuple(self._attach((some, *table.pull(some.view(np.uint64), return_exists=True), mark))))
         follows_load = bool(self._entries["undo"]) and not self.has_only_writes
         keeps_layers = follows_load and not is_load
         self.has_only_writes = not (is_load or follows_load)
@@ -107,9 +119,10 @@ class Journal:
         self.stage = stage
         self.save_layers(layers)
 
-    def confirm(self) -> None:
-        """Makes the loads permanent, unless the last one has failed."""
+    def confirm(self, loaded: Mapping[str, int] | None = None) -> None:
+        """Makes the loads permanent, unless the last one has failed. See `loaded_rows`."""
         if self._entries["pending"] or self.has_only_writes:
+            self._loaded = {**self._loaded, **(loaded or {})}
             self._close(self._entries["pending"] or self._entries["final"])
 
     def adopt_ending(self, writes: bool) -> None:
@@ -124,7 +137,8 @@ class Journal:
             return
         for name, chunks in self._saved_rows().items():
             table = self._cluster.table(name)
-            for ids, rows, exists in map(self._read, chunks):
+            for ids, rows, existed, *mark in map(self._read, chunks):
+                exists = existed & ~np.isin(ids.view(np.uint64), _forgotten.since(self._cluster, name, *mark))
                 table.assign(ids.view(np.uint64)[exists], rows[exists])
                 table.remove(ids.view(np.uint64)[~exists])
         self._close(self._entries["final"])
@@ -149,8 +163,11 @@ class Journal:
                 self._table.remove(ATTACHED, unused)
 
     def _write(self, entries: dict[str, list[Stored]]) -> None:
-        flags = {"is_paused": self.is_paused, "has_only_writes": self.has_only_writes}
+        flags = {"is_paused": self.is_paused, "has_only_writes": self.has_only_writes, "loaded": self._loaded}
+        # A checkpoint must have the note with all writes before it, and with none that it does not cover yet.
+        self._cluster._unsettled().mark_writes(self._name, 0, 0)
         self._table.write(Note.LOADS, {"clock": self.clock, "stage": self.stage, **flags, **entries})
+        self._cluster._unsettled().mark_writes(self._name, 0, 0)
 
     def _saved_rows(self) -> dict[str, list[Any]]:
         if not self._entries["undo"]:

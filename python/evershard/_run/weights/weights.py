@@ -70,9 +70,11 @@ class Weights(local_layers.Listener):
         self._ending: ending.Tensors = {}
         #: How many tables were loaded since the last commit.
         self.loads = 0
+        #: By table: how many of its first rows the last of those loads has written.
+        self._loaded_rows: dict[str, int] = {}
         #: Whether a write to a weight has reached a table since then.
         self._has_written = False
-        self._trailing = writes.TrailingWrites(job, optimizer)
+        self._step_writes = writes.StepWrites(job, optimizer)
         #: Counts this start's commits, loads and writes.
         self.changes = 0
         #: By table: its count of steps when its rows last changed in another way, by a load or a rollback.
@@ -153,7 +155,7 @@ class Weights(local_layers.Listener):
         self._stage = stage
         if not self._job.rank:
             with self._job.writing():
-                trailing_writes.recover(self._job.cluster, self._job.name, clock)
+                trailing_writes.recover(self._job.cluster, self._job.name, self._job.join().epoch, clock)
         if journal.lasts_into(stage) or journal.has_kept_writes:
             return journal.attached_until_adoption()
         if not self._job.rank:
@@ -194,18 +196,19 @@ class Weights(local_layers.Listener):
         return undo() if ranks is None else ranks.once_at_length(undo)
 
     def before_tick(self) -> None:
-        self._trailing.record()
+        self._step_writes.record()
 
     def after_commit(self) -> None:
         journal, has_changed = self._journal, self.loads > 0 or self._has_written
         self._journal, self._initial, self.loads, self._has_written = None, None, 0, False
         self._ending = {}
+        self._loaded_rows = {}
         self._awaits_model_change = False
         self.changes += 1
         if journal is not None and not self._job.rank and (has_changed or journal.attached or journal.is_paused):
             step_of(self._job.join()).drain()
             journal.clear()
-        self._trailing.complete()
+        self._step_writes.complete()
 
     def note_use(self) -> None:
         if self._progress is None:
@@ -288,9 +291,17 @@ class Weights(local_layers.Listener):
 
         def write(_: bool) -> None:
             with self._writing():
-                assign(table, weight, self._protect)
+                assign(table, weight, self._protect, self._removed_since_load(table))
 
         self._write_once([table.name], write, "")
+        self._loaded_rows[table.name] = len(weight) if isinstance(weight, torch.Tensor) else 0
+
+    def _removed_since_load(self, table: Table) -> np.ndarray:
+        """A start that repeats the load with which a script has ended must not undo another client's removals."""
+        count = 0 if self._journal is None else self._journal.loaded_rows(table.name)
+        ids = np.arange(count, dtype=np.uint64)
+        pieces = [ids[chunk] for chunk in upload.chunks(count, table.dim)]
+        return np.concatenate([ids[:0], *(some[~table.pull(some, return_exists=True)[1]] for some in pieces)])
 
     def write_rows(self, table: Table, ids: np.ndarray, rows: torch.Tensor) -> None:
         """Replaces these distinct rows, as writes.py describes. All ranks must call this."""
@@ -325,7 +336,7 @@ class Weights(local_layers.Listener):
             if weight.table.name == table.name and weight.handle.census is not None:
                 weight.handle.census.note_write(written.ids, step_of(job.join()).open_clock)
         if self._optimizer.awaits_tick():
-            self._trailing.add(table, written)
+            self._step_writes.add(table, written)
         else:
             writes.once(self._optimizer, assign_now)
             self._has_written = True
@@ -424,7 +435,7 @@ class Weights(local_layers.Listener):
         if self._progress is None and self.has_loaded_early:
             self._say("has kept its trained weights, and has ignored those that the script loaded without a loop")
         if self.loads and self._journal is not None and not self._job.rank:
-            self._journal.confirm()
+            self._journal.confirm(self._loaded_rows)
         self.loads = 0
         self._store_ending()
         if self._has_written and self._journal is not None and not self._job.rank:
@@ -477,7 +488,7 @@ class Weights(local_layers.Listener):
     def rolling_back(self, error: BaseException | None) -> Iterator[None]:
         """Surrounds the end of a worker that has failed, and returns the weights to the last commit."""
         progress, job = self._progress, self._job
-        self._trailing.drop()
+        self._step_writes.drop()
         self._expect_other_rows()
         has_changed = self.loads > 0 or self._has_written
         if progress is None or not self.is_exclusive or not (has_changed or self._has_open_step(progress)):

@@ -2,8 +2,9 @@
 
 A restart repeats the code since the last commit, so the tables must then have exactly the writes before that commit:
 
-* Between ``optimizer.step()`` and the commit, a write *trails*. It stays in this process, and reaches the table once
-  that step has (stored/trailing_writes.py).
+* Between ``optimizer.step()`` and the tick, a write goes to the resident rows, and is committed with them.
+* Where those lack the table, as in a stepwise run, that write *trails*. It stays in this process, and reaches the
+  table once the step has (stored/trailing_writes.py).
 * Any other write reaches the table at once, and a restart undoes it (stored/journal.py).
 
 All ranks make each write together. They may write different rows, and the lowest rank decides a row that several write.
@@ -52,8 +53,8 @@ def once(optimizer: Optimizer, action: Callable[[], None]) -> None:
     return action() if ranks is None else ranks.once(action)
 
 
-class TrailingWrites:
-    """Those of the open step. All ranks have the same."""
+class StepWrites:
+    """Those that follow the open step's update. All ranks have the same."""
 
     def __init__(self, job: Membership, optimizer: Optimizer):
         self._job = job
@@ -64,6 +65,10 @@ class TrailingWrites:
 
     def add(self, table: Table, written: TrailingRows) -> None:
         earlier = self._shown.get(table.name)
+        resident = step_of(self._job.join()).resident
+        if resident is not None and earlier is None and resident.can_assign(table.name):
+            resident.assign(table.name, written.ids, np.ascontiguousarray(written.rows))
+            return
         self._shown[table.name] = written if earlier is None else TrailingRows.merged([written, earlier])
         self._tables[table.name] = table
 
@@ -74,7 +79,7 @@ class TrailingWrites:
             written = {name: self._shown[name] for name in self._tables}
             clock = step_of(job.join()).open_clock + 1
             with job.writing():
-                self._stored = trailing_writes.record(job.cluster, job.name, clock, written)
+                self._stored = trailing_writes.record(job.cluster, job.name, job.join().epoch, clock, written)
 
     def complete(self) -> None:
         """Follows the tick."""
@@ -86,7 +91,7 @@ class TrailingWrites:
         def assign() -> None:
             assert self._stored is not None
             with job.writing():
-                trailing_writes.complete(job.cluster, job.name, self._stored, written)
+                trailing_writes.complete(job.cluster, job.name, job.join().epoch, self._stored, written)
 
         step_of(job.join()).drain()
         once(self._optimizer, assign)

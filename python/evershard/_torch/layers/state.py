@@ -24,11 +24,12 @@ from typing import Any
 import numpy as np
 import torch
 
+from evershard import _forgotten
 from evershard._torch.compat.contexts import setting
 from evershard._torch.compat.interpreter import is_exporting
 from evershard._torch.layers import exports, in_place, restarts
 from evershard._torch.layers.copies import Unsaved
-from evershard._torch.tables import KeyedRows, keyed_rows, made_up, rules, upload
+from evershard._torch.tables import KeyedRows, forgotten_rows, keyed_rows, made_up, rules, upload
 from evershard.errors import StateWarning
 from evershard.table import Table
 from evershard.tensor import Tensor
@@ -131,10 +132,13 @@ def save(module: Any, state: dict[str, Any], prefix: str) -> None:
     record: dict[str, Any] = {}
     if has_rows:
         dtype = module.weight_handle.like.dtype if is_export and exports.is_final(run) else torch.float32
+        forgotten = _forgotten.mark(table.cluster, table.name)
         state[prefix + "weight"] = exports.read_rows(module.weight_handle, dtype)
         record["origin"] = module.state_origins[-1] if module.state_origins else 0
         if run is not None and run.lacks_layers:
             record["lacks_layers"] = True
+        if forgotten:
+            record["forgotten"] = forgotten
     elif describe_file is not None:
         record["rows"] = describe_file(module)
     elif checkpoints is None:
@@ -149,7 +153,8 @@ def save(module: Any, state: dict[str, Any], prefix: str) -> None:
     has_unsaved_state = module.table_optimizer is None and rules.has_state(table)
     if checkpoints is not None and (not module.saves_rows or has_unsaved_state):
         record.update(checkpoints.reference(checkpoints.save(module, module.table_optimizer), table))
-    is_plain = exports.is_duplicate(prefix + "weight") or (exports.is_plain(run) and record.keys() == {"origin"})
+    has_only_rows = record.keys() - {"forgotten"} == {"origin"}
+    is_plain = exports.is_duplicate(prefix + "weight") or (exports.is_plain(run) and has_only_rows)
     if is_export and has_rows and is_plain:
         state.pop(prefix + "_extra_state", None)
     elif record:
@@ -168,7 +173,6 @@ def load(module: Any, weight: torch.Tensor | KeyedRows | None, saved: Any) -> bo
     if local_only.get():
         return True
     record = decode(saved)
-    checkpoints = module.table_checkpoints
     in_place.unloaded.discard(module.table.name)
     module.step_refusal = None
     module.matches_loaded_rows = False
@@ -188,14 +192,21 @@ def load(module: Any, weight: torch.Tensor | KeyedRows | None, saved: Any) -> bo
         _refuse_overwrite(module.table, weight, found)
     if weight is None and (saved is None or preloaded.pop(module, ()) == record):
         return True
+    with forgotten_rows.spared(module.table, weight, record.get("forgotten") if record else 0) as rows:
+        return _load_rows(module, rows, record)
+
+
+def _load_rows(module: Any, weight: torch.Tensor | KeyedRows | None, record: Any) -> bool:
+    """`record` is None for a plain model's state."""
+    checkpoints = module.table_checkpoints
     run = module.effective_run()
     if weight is not None:
         module.require_writable()
         if run is not None and checkpoints is None:
-            run.load_rows(module.table, weight, saved is not None and "lacks_layers" in record)
+            run.load_rows(module.table, weight, record is not None and "lacks_layers" in record)
             return True
     # Rows beside a record of neither kind were added by the caller, and load like those of a plain state.
-    is_ours = saved is not None and record["table"] == module.table.name and record.keys() & {"origin", "checkpoint"}
+    is_ours = record is not None and record["table"] == module.table.name and record.keys() & {"origin", "checkpoint"}
     namespace = module.table.cluster.namespace
     if is_ours and checkpoints is None and record.get("namespace", namespace) != namespace:
         # This is another table of the same name. Readers and workers may still be using a fork of it.
@@ -272,9 +283,12 @@ def has_values(table: Table, weight: torch.Tensor | KeyedRows) -> bool:
 
 
 def assign(
-    table: Table | Tensor, weight: torch.Tensor | KeyedRows, protect: Callable[[Table, np.ndarray], None] | None = None
+    table: Table | Tensor,
+    weight: torch.Tensor | KeyedRows,
+    protect: Callable[[Table, np.ndarray], None] | None = None,
+    skipped: np.ndarray | None = None,
 ) -> None:
-    """Overwrites a tensor, or the first rows of a table. Optimizer state is kept, as in PyTorch.
+    """Overwrites a tensor, or the first rows of a table apart from `skipped`. Optimizer state is kept, as in PyTorch.
 
     Rows with their ids replace all rows of the table. `protect` gets a table and its ids before they change.
     """
@@ -286,7 +300,11 @@ def assign(
         if protect is not None:
             protect(table, np.arange(len(weight), dtype=np.uint64))
         for chunk in upload.chunks(len(weight), table.dim):
-            table.assign(np.r_[chunk], weight[chunk].detach().clone())
+            ids, rows = np.r_[chunk], weight[chunk].detach().clone()
+            if skipped is not None and len(skipped):
+                stays = ~np.isin(ids, skipped.astype(np.int64))
+                ids, rows = ids[stays], rows.cpu()[torch.from_numpy(stays)]
+            table.assign(ids, rows)
 
 
 def _identity(table: Any) -> dict[str, Any]:
