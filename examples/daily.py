@@ -4,7 +4,9 @@
     python examples/daily.py try 4 --rate 0.02 ...     trains day 4 in a fork
     python examples/daily.py promote ...               replaces the run with that fork
     python examples/daily.py rewind 2 ...              goes back to the end of day 2
-    python examples/daily.py forget user-7 ...         removes that user's row
+    python examples/daily.py release 2 ...             serves day 2 in the channel production; an earlier day rolls back
+    python examples/daily.py forget user-7 ...         removes that user's row for good
+    python examples/daily.py erase ...                 takes the forgotten rows out of the checkpoints' files
 
 Kill `train` at any point, and start it again. docs/guide/daily.md explains each part.
 """
@@ -101,9 +103,20 @@ def save(cluster: es.Cluster, url: str, name: str) -> None:
         cluster.checkpoint(url, name)
 
 
+def release(cluster: es.Cluster, url: str, name: str, day: int) -> None:
+    """Scores the day's checkpoint on the next day's clicks, and serves it."""
+    model = est.load(url, name, Model(day), checkpoint=f"day-{day}", namespace=cluster.namespace)
+    *features, label = clicks_of(day + 1)[0]
+    with torch.no_grad():
+        loss = nn.functional.binary_cross_entropy_with_logits(model(*features), label).item()
+    cluster.release(url, f"v{day}", run=name, checkpoint=f"day-{day}", metrics={"loss": loss})
+    cluster.set_channel(url, "production", f"v{day}", expect=cluster.channels(url).get("production"))
+    print(f"{name}, day {day}: released with loss {loss:.6f}")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("command", choices=["train", "try", "promote", "rewind", "forget"])
+    parser.add_argument("command", choices=["train", "try", "promote", "rewind", "release", "forget", "erase"])
     parser.add_argument("what", nargs="?", default="1", help="a day from 1, or a user")
     parser.add_argument("--endpoints", default="http://127.0.0.1:7400", help="comma-separated server addresses")
     parser.add_argument("--name", default="daily", help="name of the run")
@@ -122,9 +135,13 @@ def main() -> None:
             cluster.fork(trial, name, replace=True, url=options.checkpoints)
         elif options.command == "rewind":
             cluster.rewind(name, checkpoint=f"day-{options.what}", url=options.checkpoints)
+        elif options.command == "release":
+            release(cluster, options.checkpoints, name, int(options.what))
+        elif options.command == "forget":
+            cluster.forget(f"{name}.user", es.hash_ids([options.what]))
         else:
-            for table in {f"{name}.user", f"{trial}.user"} & {*cluster.tables()}:
-                cluster.table(table).remove(es.hash_ids([options.what]))
+            for one in cluster.erase(options.checkpoints)["remaining"]:
+                print(f"{one['place']}: until {one['until']}")
 
 
 if __name__ == "__main__":

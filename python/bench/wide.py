@@ -22,12 +22,14 @@ import recording
 import report
 import turns
 import wide_client
+import wide_releases
 import wide_retrieval
 import wide_storage
 import wide_torch
 from wide_meter import Case, Cost
 
-ALL_CASES = {**wide_client.CASES, **wide_torch.CASES, **wide_retrieval.CASES, **wide_storage.CASES}
+MODULES = (wide_client, wide_torch, wide_retrieval, wide_storage, wide_releases)
+ALL_CASES = {name: case for module in MODULES for name, case in module.CASES.items()}
 SIZES = ["small", "large", "tiny"]
 HEADER = ["operation", "size", "ms", "others", "growth", "alternative", "its ms", "ratio"]
 SECTION = "## Other operations"

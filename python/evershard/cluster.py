@@ -18,11 +18,11 @@ import os
 import sys
 import tempfile
 import threading
-from typing import Any, Dict, List, Mapping, Optional, Sequence, Tuple, Union
+from typing import Any, Dict, List, Mapping, Optional, Sequence, SupportsFloat, Tuple, Union
 
 import numpy as np
 
-from evershard import _evershard, _id_types, _seat, ctl
+from evershard import _evershard, _id_types, _releases, _seat, ctl
 from evershard._async_pushes import AsyncPushes
 from evershard._sandbox import sandbox
 from evershard._temporary import is_temporary
@@ -517,8 +517,8 @@ class Cluster:
         Args:
             namespace: that of the copy, by default this one.
             checkpoint: copies the run as it is in this checkpoint. By default the servers take a temporary one.
-            url: the target of that checkpoint. By default that of the run's schedule, or the servers'
-                ``checkpoint_target``. A temporary :func:`local` cluster uses a temporary directory.
+            url: the target of that checkpoint. By default that of the run's schedule. A temporary checkpoint goes
+                to the servers' ``checkpoint_target`` if they have one, as a :func:`local` cluster does.
             replace: takes the place of a stopped run of this name, which :meth:`bring_back` undoes. If both descend
                 from one run, the copy continues the replaced one's checkpoint schedule and history.
             dry_run: only returns what it would do.
@@ -584,6 +584,77 @@ class Cluster:
             InvalidArgument: there is none of that name.
         """
         ctl.delete_checkpoints(self, str(url), [name])
+
+    def release(
+        self, url: str, name: str, *, run: str, checkpoint: str, metrics: Optional[Mapping[str, SupportsFloat]] = None
+    ) -> _releases.Release:
+        """Gives a run's checkpoint a lasting name. It copies no row, and no retention rule deletes it.
+
+        Every call takes that name for a checkpoint's, also `delete_checkpoint`. A restarted script can repeat this call.
+        Like `checkpoints`, it needs access to the target.
+
+        Args:
+            name: as for `checkpoint`. No checkpoint may have it.
+            metrics: finite numbers by name, such as ``{"auc": 0.81}``.
+
+        Returns:
+            ``{"name", "run", "step", "checkpoint", "released_ms", "metrics", "channels"}``.
+
+        Raises:
+            InvalidArgument: the name is taken, or the checkpoint lacks the run or its layers.
+        """
+        return _releases.create(self, str(url), name, run, checkpoint, metrics or {})
+
+    def releases(self, url: str) -> List[_releases.Release]:
+        """The namespace's releases at a target, as `release` returns them. The latest is last."""
+        return _releases.releases(self, str(url))
+
+    def set_channel(self, url: str, name: str, release: Optional[str], *, expect: Optional[str] = None) -> None:
+        """Points a channel to a release of its run. To roll back, point it to an earlier one.
+
+        Args:
+            release: None removes the channel.
+            expect: the release to which it points now; None for a new channel.
+
+        Raises:
+            Conflict: it points neither to `expect` nor to `release`.
+        """
+        _releases.set_channel(self, str(url), name, release, expect)
+
+    def channels(self, url: str) -> Dict[str, str]:
+        """The release of each of the namespace's channels at a target."""
+        return _releases.channels(str(url), self.namespace)
+
+    def forget(self, table: str, ids: Any, *, urls: Sequence[str] = ()) -> _releases.Forgotten:
+        """Removes the rows of these ids for good. It needs an admin token.
+
+        For a run's table, that includes its forks, its discarded run and its serving copies, also while they train. No
+        restore, rewind, export, ``est.load`` or ``load_state_dict()`` brings an old row back. New training data may
+        create it again. If the call fails, repeat it.
+
+        Args:
+            urls: checkpoint targets that this cluster has never used, such as a copy of one.
+
+        Returns:
+            ``{"ids", "tables", "targets"}``. Pass each target to `erase`.
+        """
+        if isinstance(urls, str):
+            raise TypeError(f"urls must be a list, not {urls!r}")
+        residents.release(self, None, "forget()")
+        done = _releases.forget(self, table, as_ids(ids)[0], map(str, urls))
+        self._catalog.changes.update(done["tables"])
+        return done
+
+    def erase(self, url: str) -> _releases.Erasure:
+        """Rewrites a target's checkpoints without the rows that `forget` has hidden. All stay restorable.
+
+        It reads the affected tables of all checkpoints, and can be killed and repeated.
+
+        Returns:
+            ``{"rewritten", "bytes_deleted", "complete", "remaining"}``. The last lists each ``"place"`` that may still
+            have the rows, and ``"until"`` when. Unless it is ``"complete"``, some of them are at this target.
+        """
+        return _releases.erase(self, str(url))
 
     # --- looking ----------------------------------------------------------------------------------------------------
 

@@ -23,10 +23,12 @@ import numpy as np
 from evershard import _fence
 from evershard._sandbox import sandbox
 from evershard.binary import find_binary
-from evershard.errors import EvershardError, InvalidArgument, Unavailable
+from evershard.errors import Conflict, EvershardError, InvalidArgument, Unavailable
 
 #: The program has its own timeouts for stalls. This one bounds a whole import or prune.
 TIMEOUT_SECONDS = 6 * 3600
+#: Their output is complete, and names the problem, also when the exit code is 1.
+_REPORTS = {("checkpoint", "list"), ("checkpoint", "erase")}
 
 
 def run(cluster: Any, *words: str, progress: bool = False, namespace: str | None = None) -> Any:
@@ -47,8 +49,7 @@ def run(cluster: Any, *words: str, progress: bool = False, namespace: str | None
         done = _execute(command, dict(environment, EVERSHARD_PROGRESS_LINES=str(progress).lower()))
     except subprocess.TimeoutExpired:
         raise Unavailable(f"evershardctl {' '.join(words[:2])} did not end in {TIMEOUT_SECONDS} s") from None
-    # A listing that includes an unreadable checkpoint is complete, although the exit code is 1.
-    if done.returncode == 0 or (words[:2] == ("checkpoint", "list") and done.stdout.strip()):
+    if done.returncode == 0 or (words[:2] in _REPORTS and done.stdout.strip()):
         return json.loads(done.stdout)
     raise _error(done.returncode, done.stderr)
 
@@ -171,7 +172,7 @@ def rewind(
 
 
 def _error(code: int, message: str) -> EvershardError:
-    kind = {2: InvalidArgument, 3: Unavailable}.get(code, EvershardError)
+    kind = {2: InvalidArgument, 3: Unavailable, 4: Conflict}.get(code, EvershardError)
     return kind(message.strip() or f"evershardctl ended with code {code}")
 
 

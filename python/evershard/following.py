@@ -30,6 +30,7 @@ def follow(
     after: str | None = None,
     *,
     once: bool = False,
+    channel: str | None = None,
     tables: Iterable[str] | None = None,
     namespace: str | None = None,
     interval: float = 0.2,
@@ -53,6 +54,7 @@ def follow(
         url: a directory or bucket, as for :meth:`evershard.Cluster.checkpoint`.
         after: the token that was stored last; None for an empty copy.
         once: end at the newest checkpoint, instead of waiting for more.
+        channel: follow the releases to which this channel points, and only the tables of their run.
         tables: only these tables and tensors. A token is valid only with the same names.
         namespace: whose checkpoints to follow; by default ``$EVERSHARD_NAMESPACE``, or ``"default"``.
         interval: seconds between polls of the target.
@@ -76,6 +78,7 @@ def follow(
         raise InvalidArgument("follow one namespace at a time, not '*'")
     words = [f"--namespace={namespace}", "checkpoint", "changes", f"--from={url}"]
     words += [f"--interval={math.ceil(interval * 1000)}ms", *(["--once"] if once else [])]
+    words += [] if channel is None else [f"--channel={channel}"]
     decoder = _Decoder((after or "").strip(), None if tables is None else frozenset(tables))
     return _follow(words, decoder, interval, timeout)
 

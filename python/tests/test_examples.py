@@ -157,3 +157,5 @@ def test_the_daily_model_changes_and_repeats_its_days_after_a_fork_and_a_rewind(
     tried = daily("try", "4", "--rate", "0.02")
     daily("promote"), daily("forget", "user-400")
     assert daily("train", "4", "--rate", "0.02") == tried.replace("500 users", "499 users")
+    assert daily("erase").startswith("until")
+    assert figure("loss", daily("release", "3")) > 0

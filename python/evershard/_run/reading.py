@@ -8,6 +8,7 @@ from typing import TypeVar
 import torch
 from torch import nn
 
+from evershard import _releases
 from evershard._run.stored import checkpoint_model, description, layers, saved
 from evershard._step import residents
 from evershard._torch.layers import DenseParameters, find_members, layers_of
@@ -23,6 +24,7 @@ def load(
     model: M,
     *,
     checkpoint: str | None = None,
+    channel: str | None = None,
     namespace: str | None = None,
     consistency: str = "leader",
     max_staleness_ms: int | None = None,
@@ -41,6 +43,7 @@ def load(
         model: built like the trained one. Its embeddings may be on the meta device.
         checkpoint, namespace: its name, and the run's namespace. That defaults to ``$EVERSHARD_NAMESPACE``, or else
             ``"default"``.
+        channel: in place of `checkpoint`, the release to which this channel points now.
         consistency, max_staleness_ms: of the lookups, as for `convert`. Tables that are open already keep theirs.
         timeout: seconds to wait for a running trainer's upload, before it raises ``DeadlineExceeded``.
 
@@ -51,12 +54,16 @@ def load(
     """
     if not isinstance(model, nn.Module):
         raise TypeError(f"load() takes a module, not a {type(model).__name__}")
+    if checkpoint is not None and channel is not None:
+        raise TypeError("load() takes checkpoint= or channel=, not both")
+    source = namespace or os.environ.get("EVERSHARD_NAMESPACE") or "default"
+    if isinstance(cluster, str) and channel is not None:
+        checkpoint = _releases.release_of(cluster, source, channel, name)
     if isinstance(cluster, str) and checkpoint is not None:
-        source = namespace or os.environ.get("EVERSHARD_NAMESPACE") or "default"
         checkpoint_model.fill(model, cluster, checkpoint, source, name)
         return model.eval()
-    if isinstance(cluster, (str, os.PathLike)) or checkpoint is not None or namespace is not None:
-        raise TypeError("load() takes either a cluster, or a URL such as 'file:///checkpoints' with checkpoint=")
+    if isinstance(cluster, (str, os.PathLike)) or (checkpoint, channel, namespace) != (None, None, None):
+        raise TypeError("load() takes either a cluster, or a URL such as 'file:///ckpt' with checkpoint= or channel=")
     if any(member.table_optimizer is not None for member in find_members(model)):
         raise ValueError("load() would make a model that has an Optimizer read-only: pass a new one")
     residents.commit(cluster, None, "load()")
