@@ -62,7 +62,7 @@ def train():
     holder, options, r = types.SimpleNamespace(), dict(), random.Random(1)
     {first}
     for epoch in run.epochs(3):
-        n = epoch * len(data)
+        n = run.step
         {epoch_start}
         point(0)
         for ids in run.batches(data):

@@ -182,8 +182,11 @@ class Run:
 
         It raises ``RuntimeError`` before the first loop. Test a limit on it before the step, or a finished script
         takes one more step when it is started again.
+
+        Code that a restart repeats before a loop gets the number that it got the first time, and so for `batch`.
+        docs/reference/run-details.md lists the loops before which it gets the stored position instead.
         """
-        return int(self._started("step").at.steps + self._parts.steps.count())
+        return int(self._started("step").repeated.seen().steps)
 
     @property
     def batch(self) -> int:
@@ -193,7 +196,7 @@ class Run:
         """
         loop = self._loops.open_loop
         progress = self._started("batch")
-        return progress.at.batches - (loop is None or not loop.open_batches)
+        return progress.repeated.seen().batches - 1 if loop is None else progress.at.batches - (not loop.open_batches)
 
     def keep(self, one: T) -> T:
         """Adds an object to the run's state, and returns it. The run finds most by itself.
@@ -394,6 +397,8 @@ class Run:
     def __exit__(self, kind: Any, error: Any = None, *rest: Any) -> None:
         parts, is_finished = self._parts, False
         try:
+            if self._progress is not None:
+                self._progress.repeated.begin()
             parts.member.raise_if_restored(error)
             if kind is None:
                 is_finished = self._finish()

@@ -8,6 +8,7 @@ import functools
 import itertools
 import linecache
 import os
+import re
 import threading
 from collections.abc import Iterator, Sequence
 
@@ -47,6 +48,19 @@ def is_plain(reader: Site, call: Line | None) -> bool:
         return False
     headers = _of_file(reader.file).plain_loops["epochs" if call is None else "batches"]
     return any(all(line in header for line in lines) for header in headers)
+
+
+def reads_at_once(reader: Site, call: Line | None) -> bool:
+    """Whether one ``for`` reads the whole loop. Otherwise the code before a later ``next()`` precedes a restart too."""
+    bodies = _of_file(reader.file).bodies
+    calls = [call] if call is not None else [(reader.file, line) for line in _of_file(reader.file).epoch_calls]
+    is_beside = any(file == reader.file and bodies.get(line) is bodies.get(reader.line) for file, line in calls)
+    return is_beside and not reader.is_in_call
+
+
+def assigned_from_run(file: str) -> frozenset[str]:
+    """The words in the targets of the assignments whose values follow from ``run.step`` or ``run.batch``."""
+    return _of_file(file).assigned_from_run
 
 
 def may_collect(reader: Site) -> bool:
@@ -99,6 +113,10 @@ class _Source:
         self.ends_of_calls = {_end_of(one) for one in self.calls if one not in unused and _name_of(one) not in _STEPS}
         #: By the name of the method: the lines of each ``for`` that has its call.
         self.plain_loops: dict[str, list[range]] = collections.defaultdict(list)
+        #: By line: the innermost loop or function whose body has it.
+        self.bodies: dict[int, ast.AST] = {}
+        self.epoch_calls = [call.lineno for call in self.calls if _name_of(call) == "epochs"]
+        self._assignments: list[tuple[ast.AST, ast.AST]] = []
         self._reads: dict[int, list[ast.AST]] = collections.defaultdict(list)
         #: By function and variable. A global has the module.
         self._values: dict[tuple[ast.AST, str], list[ast.AST]] = collections.defaultdict(list)
@@ -107,6 +125,11 @@ class _Source:
             self._add(node)
         methods = [one.func for one in self.calls if isinstance(one.func, ast.Attribute) and one.func.attr in _LOOPS]
         self._runs = {"run", *(ast.unparse(method.value).rpartition(".")[2] for method in methods)}
+
+    @functools.cached_property
+    def assigned_from_run(self) -> frozenset[str]:
+        targets = (target for target, value in self._assignments if self.follows_from_run(value, set()))
+        return frozenset(re.findall(r"\w+", " ".join(map(ast.unparse, targets))))
 
     def calls_near(self, line: int) -> Iterator[ast.Call]:
         waiting = list(self._reads[line])
@@ -132,6 +155,8 @@ class _Source:
         scopes = self._scopes[node]
         is_function = isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef))
         self._scopes.update(dict.fromkeys(ast.iter_child_nodes(node), (node, *scopes) if is_function else scopes))
+        if isinstance(node, (ast.For, ast.While, ast.FunctionDef)):
+            self.bodies.update(dict.fromkeys(range(node.body[0].lineno, (node.end_lineno or 0) + 1), node))
         if isinstance(node, (ast.Call, ast.Name)):
             for line in _lines_of(node):
                 self._reads[line].append(node)
@@ -143,6 +168,7 @@ class _Source:
                 for at, name in enumerate(getattr(target, "elts", [target])):
                     values = getattr(node.value, "elts", [])[at : at + 1] if is_pairwise else [node.value]
                     self._values[scopes[0], getattr(name, "id", "")] += values
+                    self._assignments += [(name, value) for value in values]
 
     def _values_of(self, node: ast.AST) -> Sequence[ast.AST]:
         """What the script assigns to this variable."""

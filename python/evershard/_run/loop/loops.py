@@ -129,15 +129,18 @@ class Loops:
         values.begin_outer()
         if started.wrappers is not None and first < count:
             started.wrappers.begin(None, first, is_open=lambda: self._next is not None and self._next[0] == outer)
+            progress.repeated.record(outer, is_outer=True, shows_position=started.wrappers.needs_position)
         try:
             for epoch in range(first, count):
                 if progress.target is None or progress.target <= (outer, epoch, -1):
                     progress.arrive()
                     committer.commit((outer, epoch, -1), BEFORE)
                     progress.at.begin_epoch(progress.generators.get())
+                    progress.repeated.begin()
                 else:
                     progress.pass_place((outer, epoch, -1))
                     progress.generators.set(progress.at.marks[EPOCH_START])
+                    progress.repeated.repeat(0, is_outer=False)
                 self._next = (outer, epoch, 0)
                 values.begin_epoch(self._next, is_last=epoch == count - 1)
                 steps_before = progress.at.steps + progress.open_steps if progress.target is None else None
@@ -176,6 +179,10 @@ class Loops:
             first = started.progress.at.batches
             if started.wrappers is not None:
                 started.wrappers.begin(loop, first, is_open=lambda: loop.is_open)
+                number = loop.place[2] if loop.is_in_epoch else loop.place[0]
+                # A state without a record of this loop cannot get one later.
+                shows_position = started.wrappers.needs_position or first > 0
+                started.progress.repeated.record(number, not loop.is_in_epoch, shows_position)
             if pauses:
                 yield True
             while loop.is_open and (batch := loop.next()):
@@ -375,6 +382,7 @@ class Loops:
                 self._agreement.end_loop(is_exhausted=at.moment == AFTER)
         elif self._next is not None:
             progress.generators.set(started.marks.after(place[2]))
+            progress.repeated.repeat(place[2] + 1, is_outer=False)
             progress.values.skip(place, is_outer=False)
         else:
             progress.skip_outer(place[0])

@@ -12,8 +12,10 @@ import torch
 
 from evershard._local_state import module_states, placement
 from evershard._run.loaders.generators import Generators
+from evershard._run.loop.repeated_code import RepeatedCode
 from evershard._run.loop.script_changes import ScriptChanges
 from evershard._run.loop.script_values import ScriptValues
+from evershard._run.stored import counters
 from evershard._run.stored.cursor import Cursor
 from evershard._run.stored.position import BROKEN, EPOCH_START, Draws, Place, Position
 from evershard._torch.compat import private
@@ -50,6 +52,8 @@ class Progress:
     """An object for ``resume``. Its state is a stored format: `at`, the generators, the script's changes and values."""
 
     values: ScriptValues
+    #: From `hold` on.
+    repeated: RepeatedCode
 
     def __init__(
         self,
@@ -138,6 +142,8 @@ class Progress:
             at.marks.setdefault(at.place[2], drawn)
         else:
             at.marks = {} if end.epoch is None else {EPOCH_START: drawn}
+        if end.place[:2] != at.place[:2]:
+            at.before_inner = counters.EMPTY
         if end.outer != at.place[0]:
             at.begin_outer(drawn)
         self.gap, self._older = gap, at.place if at.start is None else None
@@ -152,7 +158,9 @@ class Progress:
 
     def hold(self) -> None:
         """Follows the load. Copies the state, because the script may change it on its way to the target."""
+        self.repeated = RepeatedCode(self.at, self._steps.count)
         if self.target is not None:
+            self.repeated.repeat(0, is_outer=True)
             with only_local():
                 self._loaded = [self._places.copy_to_host(_state_of(one)) for one in self._objects]
             for optimizer in self.changes.optimizers if self.at.steps else ():
@@ -180,6 +188,7 @@ class Progress:
             self._steps.clear()
             if not self.has_put_back:
                 self._put_back()
+            self.repeated.begin()
             self.gap = None
             self._left_off = self._saved_generators
             self.generators.set(self._left_off)
@@ -194,9 +203,11 @@ class Progress:
 
     def end_outer(self, generators: Draws) -> None:
         self._left_off = generators
+        self.repeated.begin()
 
     def skip_outer(self, outer: int) -> None:
         """The code after the last skipped loop may draw the data of the next one."""
+        self.repeated.repeat(outer + 1, is_outer=True)
         self.values.skip((outer, 0, 0), is_outer=True)
         self.pass_place((outer, sys.maxsize, 0))
         if self.target is not None and outer + 1 == self.target[0]:

@@ -8,8 +8,9 @@ from __future__ import annotations
 import contextlib
 import functools
 import itertools
+import re
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -34,30 +35,44 @@ class _Refusal(NamedTuple):
     remedy: str
 
 
+class _Found(NamedTuple):
+    """The names of some wrappers of one loop."""
+
+    #: These cannot be advanced, and those begin at ``run.step`` or ``run.batch``.
+    obstacles: list[str]
+    counting: list[str]
+
+
 class Wrappers:
     """Those of one start."""
 
-    def __init__(self, differences: Differences, optimizer: torch.optim.Optimizer):
+    def __init__(self, differences: Differences, optimizer: torch.optim.Optimizer, harmless: Collection[str]):
         self._differences = differences
         self._optimizer = optimizer
-        #: By the code and offset of each reader of a loop: the wrappers that cannot continue there.
-        self._obstacles: dict[tuple[object, ...], list[str]] = {}
+        self._harmless = frozenset(re.findall(r"\w+|^\*$", "\n".join(harmless), re.MULTILINE))
+        #: By the code and offset of each reader of a loop.
+        self._found: dict[tuple[object, ...], _Found] = {}
+        #: Whether the code before the latest loop may need the stored ``run.step`` to continue something by itself.
+        self.needs_position = False
         self._refusals: dict[str, _Refusal] = {}
         self._hook: torch.utils.hooks.RemovableHandle | None = None
 
     def begin(self, loop: Loop | None, skipped: int, is_open: Callable[[], bool]) -> None:
         """A loop, or one over epochs for None, is about to yield its first item. A restart has `skipped` this many."""
         sites = loop_source.readers()
-        if len(sites) < 2 or loop_source.is_plain(sites[1], None if loop is None else loop.source.caller):
-            return
+        call = None if loop is None else loop.source.caller
         consumer = next((site for site in sites if not site.is_generator), sites[-1])
+        self.needs_position = self._has_harmless_count([consumer.file] if call is None else [consumer.file, call[0]])
+        if len(sites) < 2 or loop_source.is_plain(sites[1], call):
+            return
         if loop is not None and loop.is_on_other_thread:
             sites += iterators.readers(iterators.stack(loop.source.thread))
         key = tuple((site.code, site.offset) for site in sites)
-        if skipped or key not in self._obstacles:
-            self._obstacles[key] = _continue(sites, loop, skipped)
+        if skipped or key not in self._found:
+            self._found[key] = _continue(sites, loop, skipped)
+        self.needs_position |= bool(self._found[key].counting) or not loop_source.reads_at_once(consumer, call)
         place = f"{consumer.file}:{consumer.line}"
-        for name in self._obstacles[key]:
+        for name in self._found[key].obstacles:
             cause = f"cannot return {name}() around the loop in {place} to its place in a restart"
             if skipped:
                 self._differences.stop("values", cause, _COUNTING_REMEDY)
@@ -71,6 +86,11 @@ class Wrappers:
         self._refusals = {}
         if self._hook is not None:
             self._hook.remove()
+
+    def _has_harmless_count(self, files: Sequence[str]) -> bool:
+        """Whether a value that no restart writes back follows from ``run.step``, as the end of a budget may."""
+        assigned = (word for file in files if self._harmless for word in loop_source.assigned_from_run(file))
+        return "*" in self._harmless or not self._harmless.isdisjoint(assigned)
 
     def _refuse(self, refusal: _Refusal) -> None:
         self._refusals[refusal.cause] = refusal
@@ -88,10 +108,11 @@ def _is_collecting(reader: Site) -> bool:
     return any(loop_source.collects(reader, now) for now in sites if now[:2] == reader[:2])
 
 
-def _continue(sites: Sequence[Site], loop: Loop | None, skipped: int) -> list[str]:
-    """Advances the wrappers by `skipped` items. Returns the names of those that cannot be advanced."""
+def _continue(sites: Sequence[Site], loop: Loop | None, skipped: int) -> _Found:
+    """Advances the wrappers by `skipped` items."""
     lines = [(site.file, site.line) for site in sites[1:]] + ([] if loop is None else [loop.source.caller])
-    obstacles = []
+    obstacles: list[str] = []
+    counting = []
     waiting = iterators.wrappers_of(sites)
     while waiting:
         # A reference to an inner wrapper would make it look shared.
@@ -100,8 +121,10 @@ def _continue(sites: Sequence[Site], loop: Loop | None, skipped: int) -> list[st
         name = type(iterator).__name__
         if type(iterator) in iterators.JOINING:
             obstacles += [name] * (not _continue_others(wrapper, skipped))
-        elif type(iterator) not in (enumerate, itertools.islice) or loop_source.counts_from_run(name, lines):
+        elif type(iterator) not in (enumerate, itertools.islice):
             continue
+        elif loop_source.counts_from_run(name, lines):
+            counting.append(name)
         elif not iterators.can_count():
             obstacles.append(name)
         elif type(iterator) is enumerate:
@@ -116,7 +139,7 @@ def _continue(sites: Sequence[Site], loop: Loop | None, skipped: int) -> list[st
             elif loop is not None and skipped >= bounds.stop:
                 loop.end_after(skipped)
             iterators.advance(iterator, min(skipped, bounds.stop - 1))
-    return obstacles
+    return _Found(obstacles, counting)
 
 
 def _continue_others(wrapper: Wrapper, skipped: int) -> bool:

@@ -203,7 +203,7 @@ class Start:
         committer.must_commit = changes_model
         self._waits = CheckpointWaits(parts.given.step_timeout, parts.watchdog.beat, agreement)
         epoch_data = EpochData(progress, loaders)
-        wrappers = None if progress.is_driven else Wrappers(parts.differences, parts.optimizer)
+        wrappers = None if progress.is_driven else Wrappers(parts.differences, parts.optimizer, parts.given.harmless)
         return Started(
             progress, committer, observers, marks, loaders, epoch_data, self._waits, parts.overlaps, wrappers
         )

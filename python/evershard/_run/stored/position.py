@@ -6,6 +6,8 @@ import dataclasses
 import json
 from typing import Any, TypedDict
 
+from evershard._run.stored import counters
+
 #: The number of the outermost loop, the epoch, and the number of the loop in that epoch, or -1 before the first.
 Place = tuple[int, int, int]
 #: When a state was saved: before its place, after one of its steps, at a ``break``, or at the end of its data.
@@ -85,6 +87,9 @@ class Position:
     own_layers: list[str] = dataclasses.field(default_factory=list)
     #: JSON with the names of the kept objects and generators, or empty. See start/contents.py.
     labels: str = ""
+    #: For the outermost loops, and for the loops of the epoch. A state of release 0.10.0 lacks them.
+    before_outer: counters.History = counters.EMPTY
+    before_inner: counters.History = counters.EMPTY
     #: Stored only if it has entries. For each read beyond `batches`: the generators before it, if it drew from them.
     ahead: list[Draws | None] = dataclasses.field(default_factory=list)
 
@@ -128,6 +133,7 @@ class Position:
 
     def begin_epoch(self, generators: Draws) -> None:
         self.marks = {EPOCH_START: generators}
+        self.before_inner = counters.EMPTY
 
     def end_epoch(self) -> None:
         self.marks = {}

@@ -249,6 +249,8 @@ class Values(ScriptValues):
         doubtful = (one for one in entries if one.flags & Flag.DOUBTFUL and self._writer.wants(one))
         self._stop_for([Failure(one, records.UNSEEN) for one in doubtful])
         with self._looking(Phase.READING if is_inside else Phase.REPEATED, begins_loop=at.moment != BEFORE) as look:
+            if self._progress.repeated.has_seen_later and not self._writer.is_edited:
+                self._refuse_first_changes(look)
             read = look.touched if is_inside else []
             outcome = self._write(
                 entries, {one for one in read if self._did_read_ahead or one.traits.kind is Kind.ITERATOR}
@@ -579,6 +581,15 @@ class Values(ScriptValues):
             if (slot := one.entries.slots.get(one.name)) is not None and slot.identity:
                 records.note_written(slot, one.entry.flags)
         return outcome
+
+    def _refuse_first_changes(self, look: Look) -> None:
+        """No stored value undoes a change that repeated code has made only because of a later ``run.step``."""
+        stored = {entry.place for entry in self._committed}
+        found = self._records.entries(look, None if self._loop is None else self._loop.data)
+        changed = (slot for slot in found if slot in self._writer.set_again and slot.first_traits is not None)
+        if titles := [slot.title for slot in changed if found[slot].place not in stored]:
+            cause = f"has changed {_listed(titles)} in repeated code that got a later run.step than the first time"
+            self._differences.stop("values", cause, "test the epoch or a counter of your own there")
 
     def _require_awaited(self) -> None:
         missing = []
