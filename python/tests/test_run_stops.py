@@ -238,7 +238,7 @@ def test_a_retry_in_the_same_process_keeps_its_own_log(team, tmp_path):
 
 
 def second_iterator(run, point):
-    others = itertools.cycle(IDS.split(5))
+    others = itertools.cycle(DataLoader(IDS, 5))
     for _ in run.epochs(2):
         for ids in run.batches(BATCHES):
             point(), learn(run, torch.cat([ids, next(others)]))

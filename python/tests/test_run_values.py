@@ -394,6 +394,15 @@ def frames_and_sparse_matrices(run, point):
     return [(one.to_csv(), str(one.dtypes)) for one in (scores, samples)], pairs.toarray().tolist()
 
 
+def cycles(run, point):
+    """One is the data of all epochs."""
+    others, data = itertools.cycle(IDS.split(7)), itertools.cycle(IDS.split(5))
+    for _ in run.epochs(3):
+        for ids in run.batches(data, limit=3):
+            learn(run, torch.cat([ids, next(others)])), point()
+        point()
+
+
 def value_from_before_an_error(run, point):
     last = 0
     for _ in run.epochs(2):
@@ -406,7 +415,7 @@ def value_from_before_an_error(run, point):
 
 
 KINDS = [dates_and_records, functions_with_a_state, shared_objects, order_of_a_set, what_an_epoch_sums_or_makes]
-KINDS += [value_from_before_an_error]
+KINDS += [value_from_before_an_error, cycles]
 SCRIPTS = [
     *KINDS,
     frames_and_sparse_matrices,

@@ -35,7 +35,7 @@ from evershard._run.values.encoding import (
 )
 from evershard._run.values.kinds import GENERATORS, PLAIN_TENSORS, Kind
 from evershard._run.values.sealing import Lost
-from evershard._torch.compat import private, reductions, sets
+from evershard._torch.compat import iterators, private, reductions, sets
 from evershard._torch.layers import find_members, only_local
 from evershard._torch.model import materialize
 from evershard._torch.optim import own_state
@@ -342,10 +342,8 @@ class Decoder:
         return not is_kept and not find_members(module)
 
     def _counted(self, _: str, current: Any, count: int) -> object:
-        now = stamps.count_of(current) if type(current) in stamps.COUNTED else None
-        if now is None or now > count:
+        if not iterators.skip_to(current, count):
             raise Lost("it is an iterator")
-        collections.deque(itertools.islice(current, count - now), 0)
         return current
 
     def _iterator(self, _: str, current: object, position: int | None) -> object:

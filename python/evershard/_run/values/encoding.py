@@ -29,7 +29,7 @@ from evershard._run.loaders.generators import state_of
 from evershard._run.values import aliases, sealing, stamps, variables
 from evershard._run.values.blobs import Blobs, Block
 from evershard._run.values.kinds import GENERATORS, PLAIN_TENSORS, SCALARS, Kind, Known, Traits
-from evershard._torch.compat import local_state, reductions, sets
+from evershard._torch.compat import iterators, local_state, reductions, sets
 from evershard._torch.layers import find_members, only_local
 from evershard._torch.optim import own_state
 
@@ -221,7 +221,7 @@ class Encoder:
         if kind is Kind.OBJECT and traits.is_own and traits.attributes.exist:
             return self._object(value, traits)
         if kind is Kind.ITERATOR:
-            if (count := stamps.count_of(value)) is not None:
+            if (count := iterators.count_of(value)) is not None:
                 self._needs.append("iterator")
                 return ["counted", count]
             self._gaps.append("it is an iterator")

@@ -11,7 +11,6 @@ import ctypes
 import dataclasses
 import hashlib
 import itertools
-import operator
 import pickle
 import weakref
 import zlib
@@ -28,12 +27,10 @@ from evershard._run.loaders.checksums import checksum
 from evershard._run.loaders.generators import state_of
 from evershard._run.values import variables
 from evershard._run.values.kinds import PLAIN_TENSORS, SCALARS, Kind, Known
-from evershard._torch.compat import memory, private, reductions
+from evershard._torch.compat import iterators, memory, private, reductions
 
 #: What reading an unusual object may raise. Other errors can be those of the script's signal handlers.
 OF_READING = (ArithmeticError, AttributeError, LookupError, ReferenceError, RuntimeError, TypeError, ValueError)
-#: Iterators whose position is a number, so that a restart can advance them.
-COUNTED: tuple[type, ...] = (itertools.count, type(iter([])), type(iter(())), type(iter(range(0))))
 #: So many numbers fill a row of the state table.
 PIECE_ITEMS = 1500
 _DEPTH_MAX = 5
@@ -138,7 +135,7 @@ class _Walk(pickle.Pickler):
         elif kind is Kind.GENERATOR:
             return state_of(value)
         elif kind is Kind.ITERATOR:
-            return position_of(value, self._known)
+            return position_of(value, self._known), iterators.count_of(value)
         elif kind is Kind.MODULE or kind is Kind.STATEFUL or (kind is Kind.OBJECT and traits.is_own):
             names = traits.attributes.of(value)
             # A module also has a dozen dicts of hooks.
@@ -232,17 +229,9 @@ def _piece_of(items: tuple[object, ...], known: Known) -> _Piece | None:
     return piece
 
 
-def count_of(iterator: object) -> int | None:
-    """For one of the `COUNTED`: a number that each item raises by 1."""
-    if type(iterator) is itertools.count:
-        text = repr(iterator).removeprefix("count(").removesuffix(")")
-        return int(text) if text.lstrip("-").isdigit() else None
-    return -operator.length_hint(iterator) if type(iterator) in COUNTED else None
-
-
 def position_of(iterator: object, known: Known, depth: int = 0) -> int | None:
     """A checksum of its position, as far as that shows, which is equal in each start. None if it does not matter."""
-    if (count := count_of(iterator)) is not None:
+    if type(iterator) is not itertools.cycle and (count := iterators.count_of(iterator)) is not None:
         return count
     traits = known.traits_of(iterator)
     parts: list[object]

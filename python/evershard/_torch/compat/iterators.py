@@ -1,18 +1,21 @@
 """Finds the iterators that wrap a running generator, such as ``enumerate``, and sets their counts.
 
 Python has no interface for that, and cannot advance a wrapper while a generator runs inside it. So this module finds
-the wrappers on the heap, and writes their counts in memory. A self-test decides whether it may.
+the wrappers on the heap, and writes their counts in memory. A self-test decides whether it may. It also reads the
+positions of the plain iterators that a restart can advance.
 """
 
 from __future__ import annotations
 
 import bisect
+import collections
 import ctypes
 import dis
 import functools
 import gc
 import inspect
 import itertools
+import operator
 import sys
 import threading
 from collections.abc import Iterator, Sequence
@@ -25,6 +28,8 @@ _SEARCHED = frozenset(map(id, (GeneratorType, enumerate, zip, map, filter, *_OF_
 JOINING = (zip, map, itertools.zip_longest)
 #: These yield one item for each that they read.
 _ONE_FOR_ONE = (enumerate, *JOINING, itertools.islice, itertools.starmap, itertools.takewhile)
+#: What these yield is the same whenever it is read.
+_FIXED = (type(iter(())), type(iter(range(0))))
 
 
 class Site(NamedTuple):
@@ -156,6 +161,45 @@ def advance(wrapper: object, count: int) -> None:
     _advance(wrapper, count, layout)
 
 
+def count_of(iterator: object) -> int | None:
+    """A number that each item raises by 1, if skipping items has no other effect. A ``cycle`` counts two passes."""
+    if type(iterator) is itertools.count:
+        text = repr(iterator).removeprefix("count(").removesuffix(")")
+        return int(text) if text.lstrip("-").isdigit() else None
+    if type(iterator) is not itertools.cycle:
+        return -operator.length_hint(iterator) if type(iterator) in (*_FIXED, type(iter([]))) else None
+    if (index := _index_of_cycle()) is None:
+        return None
+    if not (kinds := [type(source) for source in sources_of(iterator)]):
+        return _saved_by(iterator) + int(_words_of(iterator)[index])
+    return _saved_by(iterator) if kinds[0] in _FIXED and not is_shared(iterator, 0) else None
+
+
+def skip_to(iterator: Iterator[object], count: int) -> bool:
+    """Advances it until `count_of` gives this `count`. Returns whether that is possible."""
+    if (now := count_of(iterator)) is None:
+        return False
+    if type(iterator) is itertools.cycle and now > count >= _saved_by(iterator):
+        now -= _saved_by(iterator)
+    collections.deque(itertools.islice(iterator, max(count - now, 0)), 0)
+    return now <= count
+
+
+def _saved_by(cycle: object) -> int:
+    return next(len(part) for part in gc.get_referents(cycle) if type(part) is list)
+
+
+@functools.cache
+def _index_of_cycle() -> int | None:
+    """The position of the word that counts the items of a later pass."""
+    if sys.implementation.name != "cpython":
+        return None
+    probe = itertools.cycle(range(50))
+    collections.deque(itertools.islice(probe, 137), 0)
+    found = [at for at, word in enumerate(_words_of(probe)) if word == 37]
+    return found[0] if len(found) == 1 and not sources_of(probe) else None
+
+
 class _Layout(NamedTuple):
     """The positions of words in memory: one of ``enumerate``, and four of ``islice``."""
 
@@ -197,7 +241,7 @@ def _advance(wrapper: object, count: int, layout: _Layout) -> None:
 
 
 def _words_of(wrapper: object) -> ctypes.Array[ctypes.c_ssize_t]:
-    assert type(wrapper) is enumerate or type(wrapper) is itertools.islice
+    assert type(wrapper) in (enumerate, itertools.islice, itertools.cycle)
     length = type(wrapper).__basicsize__ // ctypes.sizeof(ctypes.c_ssize_t)
     return (ctypes.c_ssize_t * length).from_address(id(wrapper))
 
