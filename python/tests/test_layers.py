@@ -28,7 +28,7 @@ FOLDERS = ["_local_state", "_run", "_diagnostics", "_launch", "_frameworks"]
 ORDER = ["client", *LAYERS, *FOLDERS, "_resume.py", "torch.py", "_tools", "slurm.py", "check_resume.py"]
 RUN_FOLDERS = ["stored", "ranks", "loaders", "loop", "values", "weights", "start", "run"]
 #: The files that name private parts of PyTorch, Python or another library.
-UNPORTABLE = ("_torch/compat/", "_launch/heap.py", "_launch/open_files.py", "_run/values/variables.py")
+UNPORTABLE = ("_torch/compat/", "_launch/heap.py", "_launch/open_files.py")
 UNPORTABLE += ("_frameworks/lightning/private.py", "_frameworks/transformers/private.py")
 UNPORTABLE += ("_frameworks/transformers/tested_code.py",)
 #: What the client's public classes offer to the layers, and hide from programs.
@@ -343,7 +343,7 @@ def test_pytorch_has_each_private_name():
     used = set()
     of_others = ("collisions.py", "libraries.py", "reductions.py")
     for path, text in sources().items():
-        if path.startswith(("_torch/compat/", "_run/values/variables.py")) and not path.endswith(of_others):
+        if path.startswith("_torch/compat/") and not path.endswith(of_others):
             nodes = list(ast.walk(ast.parse(text)))
             names = {getattr(node, "attr", None) or getattr(node, "value", None) for node in nodes}
             own = {node.attr for node in nodes if isinstance(node, ast.Attribute) and ast.unparse(node.value) == "self"}

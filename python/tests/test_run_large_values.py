@@ -19,10 +19,10 @@ from test_run_values import Meter, learn
 
 from evershard._local_state import pages, written
 from evershard._local_state.table import StateTable
-from evershard._run.values import stamps, variables
+from evershard._run.values import stamps
 from evershard._run.values.kinds import Known
 from evershard._step import spans
-from evershard._torch.compat import liveness
+from evershard._torch.compat import liveness, variables
 from evershard.errors import InexactRestart
 from evershard.job import step_of
 

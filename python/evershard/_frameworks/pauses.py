@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Generic, TypedDict, TypeVar
 
 from evershard._run.start.driver import Controls
-from evershard._run.values import variables
+from evershard._torch.compat import variables
 
 
 class Pause(TypedDict):

@@ -9,8 +9,8 @@ from typing import Any
 from evershard._frameworks.kept import Kept
 from evershard._frameworks.lightning import private as lightning
 from evershard._frameworks.transformers import private as transformers
-from evershard._run.values import variables
 from evershard._run.values.search import Scope
+from evershard._torch.compat import variables
 
 
 def of_lightning(trainer: Any, package: Any, kept: Kept) -> Scope:

@@ -40,7 +40,7 @@ from torch.utils import _device, backend_registration
 from torch.utils._pytree import tree_flatten
 from torch.utils.data._utils import pin_memory as pinning
 
-from evershard._run.values import variables
+from evershard._torch.compat import variables
 
 # As with ``torch.cuda``, a run must not take this module's state for the script's.
 variables._LIBRARIES = {*variables._LIBRARIES, __name__, "stream_order"}

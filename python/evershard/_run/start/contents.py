@@ -22,9 +22,9 @@ from evershard._run.start.migration import Misfit
 from evershard._run.start.names import Label
 from evershard._run.start.parts import Parts
 from evershard._run.stored.position import Position
-from evershard._run.values import variables
 from evershard._run.values.keeping import Subject, Values
 from evershard._run.values.search import Scope
+from evershard._torch.compat import variables
 from evershard._torch.optim import schedulers
 
 #: The model and the run's optimizer come first, and need no names.

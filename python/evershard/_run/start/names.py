@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 
-from evershard._run.values.variables import Attributes, Variable, derives, package_of
+from evershard._torch.compat.variables import Attributes, Variable, derives, package_of
 
 #: The bounds of the search: the parts of an expression, the entries of one container, and all values that it visits.
 _DEPTH_MAX = 3

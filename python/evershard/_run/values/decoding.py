@@ -23,7 +23,7 @@ from evershard._local_state.codec import dtype_of
 from evershard._local_state.snapshot import unpack
 from evershard._local_state.table import Stored
 from evershard._run.loaders.generators import set_state
-from evershard._run.values import aliases, stamps, variables
+from evershard._run.values import aliases, stamps
 from evershard._run.values.encoding import (
     FACTORIES,
     MAPPINGS,
@@ -35,7 +35,7 @@ from evershard._run.values.encoding import (
 )
 from evershard._run.values.kinds import GENERATORS, PLAIN_TENSORS, Kind
 from evershard._run.values.sealing import Lost
-from evershard._torch.compat import iterators, private, reductions, sets
+from evershard._torch.compat import iterators, private, reductions, sets, variables
 from evershard._torch.layers import find_members, only_local
 from evershard._torch.model import materialize
 from evershard._torch.optim import own_state

@@ -26,10 +26,10 @@ from evershard._local_state.digests import digest_of
 from evershard._local_state.snapshot import pack, unpack
 from evershard._local_state.table import Stored
 from evershard._run.loaders.generators import state_of
-from evershard._run.values import aliases, sealing, stamps, variables
+from evershard._run.values import aliases, sealing, stamps
 from evershard._run.values.blobs import Blobs, Block
 from evershard._run.values.kinds import GENERATORS, PLAIN_TENSORS, SCALARS, Kind, Known, Traits
-from evershard._torch.compat import iterators, local_state, reductions, sets
+from evershard._torch.compat import iterators, local_state, reductions, sets, variables
 from evershard._torch.layers import find_members, only_local
 from evershard._torch.optim import own_state
 

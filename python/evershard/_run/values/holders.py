@@ -10,8 +10,8 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from types import CellType
 from typing import Any
 
-from evershard._run.values import variables
 from evershard._run.values.kinds import Traits
+from evershard._torch.compat import variables
 
 _DICTS = (dict, collections.defaultdict, collections.Counter)
 

@@ -35,7 +35,7 @@ from evershard._run.loop.script_values import ScriptValues
 from evershard._run.stored.differences import Differences
 from evershard._run.stored.membership import Membership
 from evershard._run.stored.position import BEFORE, BROKEN, INSIDE, Place
-from evershard._run.values import constants, copies, marks, places, records, syntax, variables
+from evershard._run.values import constants, copies, marks, places, records, syntax
 from evershard._run.values.aliases import Linker
 from evershard._run.values.blobs import Blobs
 from evershard._run.values.deferral import Deferral
@@ -50,7 +50,7 @@ from evershard._run.values.survivors import Survivors
 from evershard._run.values.watching import Watcher, matcher_of
 from evershard._run.values.writing import Failure, Outcome, Writer
 from evershard._step.holder import Holder
-from evershard._torch.compat import imports
+from evershard._torch.compat import imports, variables
 from evershard._torch.grad import local_optimizers
 from evershard.job import step_of
 

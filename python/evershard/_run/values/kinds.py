@@ -21,8 +21,7 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from evershard._local_state.written import Digests
-from evershard._run.values import variables
-from evershard._torch.compat import reductions
+from evershard._torch.compat import reductions, variables
 
 SCALARS = frozenset({type(None), bool, int, float})
 PLAIN_TENSORS = (torch.Tensor, nn.Parameter)

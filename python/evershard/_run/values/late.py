@@ -16,7 +16,7 @@ from evershard._local_state.table import Stored
 from evershard._run.loop.loop import Loop
 from evershard._run.stored.differences import Differences
 from evershard._run.stored.membership import Membership
-from evershard._run.values import records, variables
+from evershard._run.values import records
 from evershard._run.values.blobs import Blobs
 from evershard._run.values.deferral import Deferral
 from evershard._run.values.encoding import Context
@@ -24,7 +24,7 @@ from evershard._run.values.records import Entry, Flag, Records
 from evershard._run.values.slots import Look, Phase, Slot
 from evershard._run.values.stamps import Stamper
 from evershard._run.values.watching import Watcher
-from evershard._torch.compat import liveness
+from evershard._torch.compat import liveness, variables
 
 #: So many stay in the row. Only those whose commit has failed can follow the one that counts.
 _NAMED_MAX = 8

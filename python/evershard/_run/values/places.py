@@ -13,12 +13,13 @@ import os
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 
-from evershard._run.values import syntax, variables
+from evershard._run.values import syntax
 from evershard._run.values.kinds import Kind
 from evershard._run.values.records import Entry, Flag
 from evershard._run.values.slots import Slot, looks_chosen
 from evershard._run.values.watching import Watcher
 from evershard._run.values.writing import Writer
+from evershard._torch.compat import variables
 
 
 def first_of(slot: Slot) -> object:

@@ -11,13 +11,14 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from evershard._run.loaders.checksums import checksum
-from evershard._run.values import aliases, stamps, variables
+from evershard._run.values import aliases, stamps
 from evershard._run.values.decoding import ABSENT
 from evershard._run.values.encoding import SECRET, WEIGHT_MAX, Blocks, Context, Encoder, Record, TooLarge, dumps
 from evershard._run.values.kinds import Kind
 from evershard._run.values.rules import Judge, began_empty
 from evershard._run.values.search import ids_of, tensors_in
 from evershard._run.values.slots import Look, Phase, Slot
+from evershard._torch.compat import variables
 
 #: The weight above which a mark leaves a value out, and above which one becomes a blob once it stays the same.
 MARKED_MAX = 12 << 10

@@ -10,9 +10,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from evershard._run.values import holders, syntax, variables
+from evershard._run.values import holders, syntax
 from evershard._run.values.kinds import Kind, Known, Traits
 from evershard._run.values.slots import Look, Slot
+from evershard._torch.compat import variables
 
 _CLOCKS = (time.time, time.monotonic, time.perf_counter)
 FLAGS = (bool, np.bool_)

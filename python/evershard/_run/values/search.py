@@ -24,11 +24,11 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from evershard._run.loaders.kept_iterator import KeptIterator
-from evershard._run.values import holders, sealing, variables
+from evershard._run.values import holders, sealing
 from evershard._run.values.holders import Holder
 from evershard._run.values.kinds import OWNED, PLAIN_TENSORS, SCALARS, Kind, Traits
 from evershard._run.values.slots import ENTRIES_MAX, Entries, Look, Slot
-from evershard._torch.compat import libraries, memory
+from evershard._torch.compat import libraries, memory, variables
 
 _DEPTH_MAX = 8
 _CLAIM_DEPTH_MAX = 4

@@ -25,9 +25,8 @@ from evershard._local_state.frozen import checksums
 from evershard._local_state.written import Allocation
 from evershard._run.loaders.checksums import checksum
 from evershard._run.loaders.generators import state_of
-from evershard._run.values import variables
 from evershard._run.values.kinds import PLAIN_TENSORS, SCALARS, Kind, Known
-from evershard._torch.compat import iterators, memory, private, reductions
+from evershard._torch.compat import iterators, memory, private, reductions, variables
 
 #: What reading an unusual object may raise. Other errors can be those of the script's signal handlers.
 OF_READING = (ArithmeticError, AttributeError, LookupError, ReferenceError, RuntimeError, TypeError, ValueError)

@@ -8,12 +8,12 @@ import zlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from types import ModuleType
 
-from evershard._run.values import holders, syntax, variables
+from evershard._run.values import holders, syntax
 from evershard._run.values.encoding import Context
 from evershard._run.values.rules import Judge
 from evershard._run.values.search import Scope, Search
 from evershard._run.values.slots import Entries, Look, Phase, Slot
-from evershard._torch.compat import liveness
+from evershard._torch.compat import liveness, variables
 
 
 def check_option(harmless: object) -> None:
