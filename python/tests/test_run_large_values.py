@@ -32,8 +32,7 @@ MANY = 100_000
 
 
 def stamp(known, value):
-    with variables.without_overrides():
-        return stamps.Stamper(known).stamp(value)
+    return stamps.Stamper(known).stamp(value)
 
 
 def add(at):

@@ -237,6 +237,17 @@ def test_a_retry_in_the_same_process_keeps_its_own_log(team, tmp_path):
     assert attempts == [0, 1, 1, 2]
 
 
+def test_a_retry_in_the_same_process_gets_its_large_tensors_back(team, tmp_path):
+    def script(run, point):
+        for ids in run.batches(BATCHES):
+            totals[0] += 1
+            point(), learn(run, ids)
+
+    totals = [torch.zeros(2000)]
+    train(team, tmp_path, "run", script, 1), train(team, tmp_path, "run", script)
+    assert totals[0][0] == len(BATCHES)
+
+
 def second_iterator(run, point):
     others = itertools.cycle(DataLoader(IDS, 5))
     for _ in run.epochs(2):

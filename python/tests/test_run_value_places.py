@@ -17,7 +17,7 @@ import pytest
 import torch
 from test_run import IDS, team, train  # noqa: F401
 from test_run_values import BATCHES, learn, with_weights
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, Dataset
 
 import evershard as es
 from evershard._local_state.snapshot import pack
@@ -64,7 +64,29 @@ def counts_by_names_from_the_data(run, point):
     return sorted((name, one["seen"]) for name, one in counts.items())
 
 
-@pytest.mark.parametrize("script", [first_scores, hook_behind_a_flag, counts_by_names_from_the_data])
+class Mined(Dataset):
+    def __init__(self):
+        self.negatives = {}
+
+    def __len__(self):
+        return len(IDS)
+
+    def __getitem__(self, index):
+        return index + self.negatives.get(index, [0])[0]
+
+
+def negatives_of_a_dataset(run, point):
+    """Only a dict that reading fills may be dropped as a cache."""
+    loader = DataLoader(Mined(), 8)
+    for epoch in run.epochs(2):
+        for ids in run.batches(loader):
+            point(), learn(run, ids)
+        loader.dataset.negatives.update({at: [at + epoch] for at in range(400)})
+
+
+@pytest.mark.parametrize(
+    "script", [first_scores, hook_behind_a_flag, counts_by_names_from_the_data, negatives_of_a_dataset]
+)
 def test_a_value_returns_with_what_it_depends_on(team, tmp_path, script):
     script = with_weights(script)
     assert train(team, tmp_path, "run", script, 4) is None
@@ -98,7 +120,7 @@ def test_a_restart_that_lacks_a_hook_stops(team, tmp_path):
     assert train(team, tmp_path, "run", script, harmless=["hooks"]) == 6
 
 
-def test_the_path_of_the_best_model_returns(team, tmp_path):
+def test_the_path_of_the_best_model_returns(team, tmp_path, monkeypatch):
     def script(run, point):
         path, log = tmp_path / f"{uuid.uuid4()}.pt", tmp_path / f"{uuid.uuid4()}.log"
         for ids in run.batches(BATCHES * 2):
@@ -107,6 +129,7 @@ def test_the_path_of_the_best_model_returns(team, tmp_path):
                 torch.save(run.step, path)
         return torch.load(path)
 
+    monkeypatch.setattr(sys, "argv", ["train.py", "--layers", *map(str, range(1000))])
     assert [train(team, tmp_path, "run", script, at) for at in (4, None)] == [None, 2]
     assert len(list(tmp_path.glob("*.log"))) == 2
 

@@ -394,6 +394,14 @@ def frames_and_sparse_matrices(run, point):
     return [(one.to_csv(), str(one.dtypes)) for one in (scores, samples)], pairs.toarray().tolist()
 
 
+def deleted_attribute(run, point):
+    holder = types.SimpleNamespace(boost=2.0)
+    for ids in run.batches(BATCHES * 2):
+        learn(run, ids, getattr(holder, "boost", 1.0)), point()
+        if run.step == 1:
+            del holder.boost
+
+
 def cycles(run, point):
     """One is the data of all epochs."""
     others, data = itertools.cycle(IDS.split(7)), itertools.cycle(IDS.split(5))
@@ -415,7 +423,7 @@ def value_from_before_an_error(run, point):
 
 
 KINDS = [dates_and_records, functions_with_a_state, shared_objects, order_of_a_set, what_an_epoch_sums_or_makes]
-KINDS += [value_from_before_an_error, cycles]
+KINDS += [value_from_before_an_error, cycles, deleted_attribute]
 SCRIPTS = [
     *KINDS,
     frames_and_sparse_matrices,

@@ -18,7 +18,6 @@ from evershard._run.start import migration
 from evershard._run.start.driver import Driver
 from evershard._run.stored import differences
 from evershard._run.stored.layers import is_sharded
-from evershard._run.values import watching
 from evershard._torch.grad import Remote
 from evershard._torch.layers import find_members
 from evershard._torch.ranks import world_size
@@ -88,7 +87,7 @@ class Arguments:
         _check_residence(self.resident, self.cache_bytes)
         migration.check_option(self.migrate)
         check_option(self.mirror)
-        watching.check_option(self.harmless)
+        _check_harmless(self.harmless)
         differences.check_option(self.accept)
         if not isinstance(self.plain_files, (bool, type(None))):
             raise TypeError(f"plain_files must be True, False or None, not {self.plain_files!r}")
@@ -148,6 +147,11 @@ def _check_overlap(overlap: Any, staleness: int | None) -> None:
         raise TypeError(f"overlap must be True, False or None, not {overlap!r}")
     if overlap and staleness != 0:
         raise ValueError(f"overlap=True is for synchronous steps: remove it, or staleness={staleness}")
+
+
+def _check_harmless(harmless: object) -> None:
+    if not isinstance(harmless, (list, tuple, set)) or not all(isinstance(name, str) for name in harmless):
+        raise TypeError(f"harmless= takes a list of names, such as ['budget', 'model.cache'], not {harmless!r}")
 
 
 def _check_residence(resident: object, cache_bytes: object) -> None:

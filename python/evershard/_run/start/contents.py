@@ -71,7 +71,6 @@ class Contents:
             parts=self._kept_parts,
             functions=[function for function, _ in after_step],
             scope=self._scope,
-            is_driven=is_driven,
             has_copied=parts.weights.has_copied_early and not is_driven,
             has_copied_unloaded=parts.weights.has_copied_unloaded,
             has_called=parts.weights.has_called_early and not is_driven,

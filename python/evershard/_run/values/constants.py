@@ -11,7 +11,7 @@ import math
 import os
 import time
 import zlib
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Any
 
 import numpy as np
@@ -49,9 +49,10 @@ def of_model(holders: Iterable[Entries], judge: Judge) -> dict[str, list[Any]]:
     return found
 
 
-def differing(before: dict[str, list[Any]], now: dict[str, list[Any]]) -> list[str]:
-    """The labels of those that both starts have."""
-    return [label for label in before if label in now and not _are_alike(before[label][1], now[label][1])]
+def differing(before: dict[str, list[Any]], now: dict[str, list[Any]], changing: Collection[str]) -> list[str]:
+    """The labels of those that both starts have, and that training does not change."""
+    shared = (label for label in before if label in now and label not in changing)
+    return [label for label in shared if not _are_alike(before[label][1], now[label][1])]
 
 
 def source_of(data: object, slots: Iterable[Slot]) -> list[Any] | None:

@@ -8,7 +8,7 @@ copied again. Other results are recognized by the lines that have used the model
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from torch import nn
@@ -24,28 +24,21 @@ from evershard._run.values.watching import Watcher
 from evershard._torch.layers import Rows
 from evershard._torch.tables import upload
 
-
-class Copies(NamedTuple):
-    """The result of `keep`."""
-
-    #: The titles of the values with rows that are kept.
-    kept: list[str]
-    #: The slots that have a tensor with the shape of a table, each with that tensor and the table's module.
-    rows: list[tuple[Slot, torch.Tensor, Rows]]
-
-    def refuse_new(self, known: Collection[str], differences: Differences) -> None:
-        """For copies that were made while the model lacked its layers. A restart writes back those in `known`."""
-        for slot, tensor, module in self.rows:
-            is_new = slot.title not in known and module.weight_handle.is_trained
-            if is_new and upload.has_values(module.table, tensor.detach()):
-                differences.stop(
-                    "values",
-                    f"has copied its model to {slot.title} before its first loop, where it is trained already",
-                    "copy the initial model before Run(...), or the trained one inside a loop",
-                )
+#: A slot that has a tensor with the shape of a table, with that tensor and the table's module.
+RowCopy = tuple[Slot, torch.Tensor, Rows]
 
 
-def keep(model: nn.Module, owners: Sequence[tuple[Slot, Any]], has_read_rows: bool) -> Copies:
+def refuse_new(rows: Iterable[RowCopy], known: Collection[str], differences: Differences) -> None:
+    """For copies that were made while the model lacked its layers. A restart writes back those in `known`."""
+    for slot, tensor, module in rows:
+        is_new = slot.title not in known and module.weight_handle.is_trained
+        if is_new and upload.has_values(module.table, tensor.detach()):
+            cause = f"has copied its model to {slot.title} before its first loop, where it is trained already"
+            remedy = "copy the initial model before Run(...), or the trained one inside a loop"
+            differences.stop("values", cause, remedy)
+
+
+def keep(model: nn.Module, owners: Sequence[tuple[Slot, Any]], has_read_rows: bool) -> list[RowCopy]:
     """Makes the commits store the copies among `owners`, which are the slots of a search with their values."""
     tables = [one for one in model.modules() if isinstance(one, Rows) and has_read_rows]
     tensors = {slot: _dense(tensors_in(value) or ()) for slot, value in owners}
@@ -58,24 +51,19 @@ def keep(model: nn.Module, owners: Sequence[tuple[Slot, Any]], has_read_rows: bo
     ]
     with_rows = {slot for slot, _, _ in rows}
     holders = {slot.owner for slot in with_rows}
-    layers: dict[torch.Size, list[torch.Tensor]] = {}
-    for layer in _dense([*(one for one in model.parameters() if one.requires_grad), *model.buffers()]):
-        layers.setdefault(layer.shape, []).append(layer)
-    kept = []
+    layers = _dense([*(one for one in model.parameters() if one.requires_grad), *model.buffers()])
+    by_shape = {shape: [one for one in layers if one.shape == shape] for shape in {one.shape for one in layers}}
     for slot, found in tensors.items():
         is_record = slot.owner in holders and slot.name.endswith("_extra_state")
-        is_layer = any(_is_copy(one, layer) for one in found for layer in layers.get(one.shape, ()))
+        is_layer = any(_is_copy(one, layer) for one in found for layer in by_shape.get(one.shape, ()))
         if (slot in with_rows or is_record or is_layer) and sum(one.nbytes for one in found) < WEIGHT_MAX:
             slot.is_changed = slot.owner.is_stale = slot.is_from_model = True
-            kept += [slot.title] * (slot in with_rows)
-    return Copies(kept, rows)
+    return rows
 
 
-def keep_results(watcher: Watcher, lines: Iterable[tuple[str, int]]) -> None:
+def keep_results(watcher: Watcher, lines: Collection[tuple[str, int]]) -> None:
     """Makes the commits store what the calls on these lines of the script have computed."""
-    by_file: dict[str, set[int]] = {}
-    for file, line in lines:
-        by_file.setdefault(file, set()).add(line)
+    by_file = {file: {line for path, line in lines if path == file} for file, _ in lines}
     made = {key for file, some in by_file.items() for key in syntax.of_file(file).made_by(some)}
     for slot in watcher.slots():
         holder = slot.owner.holder

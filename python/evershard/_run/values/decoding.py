@@ -7,6 +7,7 @@ import ast
 import collections
 import copy
 import enum
+import functools
 import itertools
 import json
 import pathlib
@@ -45,7 +46,7 @@ ABSENT: Any = object()
 
 
 class Decoder:
-    """Decodes one record. The methods take the fields of a tree, and the script's present value to fill or `ABSENT`."""
+    """Decodes one record. A method ``_make_<kind>`` takes the value to fill or `ABSENT`, and the fields of a tree."""
 
     def __init__(self, context: Context, record: Record, linker: aliases.Linker, device: torch.device | None):
         #: For all tensors, if the model has moved to another type of device since the record.
@@ -57,50 +58,34 @@ class Decoder:
         #: Two places may have shared an object at first.
         self._filled: set[int] = set()
         self._fills_tensors = False
-        self._methods: dict[str, Callable[..., Any]] = {
-            **dict.fromkeys(SEQUENCES, self._sequence),
-            "replaced": self._replaced,
-            "filled": self._fill_parts,
+        #: These kinds fill nothing.
+        self._plain: dict[str, Callable[..., object]] = {
             "text": self._text,
-            "texts": lambda _, __, texts: texts,
-            "sealed": self._unsealed,
-            "blob": lambda _, current, at: self._inner(context.blobs.get(Stored(*at)), current),
-            "appended": self._appended,
-            "log": self._log,
-            "path": lambda *fields: pathlib.Path(self._text(*fields)),
-            "number": lambda _, __, dtype, span: np.frombuffer(self.bytes_at(span), dtype)[0],
-            "range": lambda _, __, *bounds: range(*bounds),
-            "dtype": lambda _, __, name: dtype_of(name),
-            "device": lambda _, __, name: self._device(torch.device(name).type),
-            "layout": lambda _, __, text: _dtype_of(text),
-            "bytes": lambda _, __, span: self.bytes_at(span),
-            "class": lambda _, __, name: reductions.find(name),
-            "reduced": self._reduced,
-            "records": self._records,
-            "enum": self._enum,
+            "texts": list,
+            "path": lambda pieces: pathlib.Path(self._text(pieces)),
+            "number": lambda dtype, span: np.frombuffer(self.bytes_at(span), dtype)[0],
+            "range": range,
+            "dtype": dtype_of,
+            "device": lambda name: self._device(torch.device(name).type),
+            "layout": _dtype_of,
+            "bytes": self.bytes_at,
+            "class": reductions.find,
             "known": self._find,
-            "view": lambda *fields: self._find(*fields).detach(),
-            "tensor": self._tensor,
-            "array": self._array,
-            "deque": self._deque,
-            "named": self._named,
-            "dict": self._mapping,
-            "names": lambda _, __, trees: {key: self.decode(tree) for key, tree in trees.items()},
-            "random": self._generator,
-            "object": self._object,
-            "state": self._state,
-            "counted": self._counted,
-            "iterator": self._iterator,
-            "other": self._other,
+            "view": lambda label: self._find(label).detach(),
+            "names": lambda trees: {key: self.decode(tree) for key, tree in trees.items()},
         }
 
     def decode(self, tree: Any, current: object = ABSENT) -> Any:
         if not isinstance(tree, list):
             return tree
-        if tree[0] not in self._methods:
+        kind, *fields = tree
+        if kind in self._plain:
+            return self._plain[kind](*fields)
+        make = functools.partial(self._sequence, kind) if kind in SEQUENCES else getattr(self, f"_make_{kind}", None)
+        if make is None:
             raise Lost("a later version of Evershard has stored it")
-        made = self._methods[tree[0]](tree[0], current, *tree[1:])
-        return self._linker.link(made, current) if tree[0] in aliases.NUMBERED else made
+        made = make(current, *fields)
+        return self._linker.link(made, current) if kind in aliases.NUMBERED else made
 
     def bytes_at(self, span: Sequence[int]) -> bytes:
         return self._record.data[span[0] : span[1]]
@@ -116,18 +101,18 @@ class Decoder:
 
     def _pieces(self, current: list[object], pieces: list[object], length: int, tail: object) -> Iterator[object]:
         for number, at in enumerate(pieces):
-            decoder, tree = self._decoder_of(self._block(at).tobytes())
+            decoder, tree = self._decoder_of(at)
             yield from decoder.items(tree, current[number * length : (number + 1) * length])
         yield from self.items(tail, current[len(pieces) * length :])
 
-    def _decoder_of(self, packed: bytes) -> tuple[Decoder, object]:
-        record = Record.unpacked(packed)
-        decoder = Decoder(self._context, record, self._linker, self._target)
+    def _decoder_of(self, at: object) -> tuple[Decoder, object]:
+        """For a block that has a record of its own."""
+        decoder = Decoder(self._context, Record.unpacked(self._block(at).tobytes()), self._linker, self._target)
         decoder._filled, decoder._fills_tensors = self._filled, self._fills_tensors
-        return decoder, json.loads(record.tree)
+        return decoder, json.loads(decoder._record.tree)
 
-    def _inner(self, packed: bytes, current: object) -> object:
-        decoder, tree = self._decoder_of(packed)
+    def _make_blob(self, current: object, at: list[object]) -> object:
+        decoder, tree = self._decoder_of(at)
         return decoder.decode(tree, current)
 
     def _block(self, at: object) -> np.ndarray:
@@ -138,12 +123,12 @@ class Decoder:
             return np.asarray(self._record.parts[at])
         return np.frombuffer(self._context.blobs.get(Stored(*cast("list[Any]", at))), np.uint8)
 
-    def _appended(self, _: str, current: object, head: object, length: int, tail: object) -> object:
+    def _make_appended(self, current: object, head: object, length: int, tail: object) -> object:
         made = self.decode(head, current)
         made[length:] = self.items(tail, [])
         return made
 
-    def _log(self, _: str, current: object, span: list[int], tail: object) -> object:
+    def _make_log(self, current: object, span: list[int], tail: object) -> object:
         """A growing list of release 0.10.0: a chain of blobs, each with some packed records of items."""
         data, items = self.bytes_at(span), self.items(tail, [])
         while data:
@@ -171,40 +156,37 @@ class Decoder:
         home = next((one.device for one in self._context.model.parameters() if one.device.type == kind), None)
         return devices.device_of(kind, home) or torch.device("cpu")
 
-    def _text(self, _: str, __: object, pieces: list[str | list[str]]) -> str:
+    def _text(self, pieces: list[str | list[str]]) -> str:
         texts = [one if isinstance(one, str) else self._known.texts.get(self._known.present(one[0])) for one in pieces]
         if None in texts:
             raise Lost("the script no longer has its text")
         return "".join(filter(None, texts))
 
-    def _unsealed(self, _: str, __: object, span: list[int], form: str) -> object:
+    def _make_sealed(self, _: object, span: list[int], form: str) -> object:
         data = self._context.sealer.unseal(self.bytes_at(span))
         return data if form == "bytes" else json.loads(data)
 
     def _class(self, name: str, current: object, base: type = object) -> Any:
         kind = type(current) if self._known.traits_of(current).name == name else self._known.find_class(name)
-        if (
-            kind is None
-            or not issubclass(kind, base)
-            or (base is object and not self._known.traits_of_class(kind).can_create)
-        ):
+        is_allowed = kind is not None and (base is not object or self._known.traits_of_class(kind).can_create)
+        if kind is None or not (is_allowed and issubclass(kind, base)):
             raise Lost(f"the script has no class {name.rpartition(':')[2]}")
         return kind
 
-    def _enum(self, _: str, current: object, name: str, member: str) -> object:
+    def _make_enum(self, current: object, name: str, member: str) -> object:
         if (found := self._class(name, current, enum.Enum).__members__.get(member)) is None:
             raise Lost(f"its class has no member {member}")
         return found
 
-    def _find(self, _: str, __: object, label: str) -> Any:
+    def _find(self, label: str) -> Any:
         if (found := self._known.find(label)) is None:
             raise Lost(f"it refers to {label.rpartition(':')[2]}, which the script no longer has")
         return found
 
-    def _reduced(self, _: str, current: object, maker: str, trees: list[object], state: object) -> object:
+    def _make_reduced(self, current: object, maker: str, trees: list[object], state: object) -> object:
         return reductions.build(reductions.Reduction(maker, self.items(trees, []), self.decode(state)), current)
 
-    def _records(self, _: str, current: object, layout: str, shape: list[int], at: Any, is_bytes: bool) -> np.ndarray:
+    def _make_records(self, current: object, layout: str, shape: list[int], at: Any, is_bytes: bool) -> np.ndarray:
         if is_bytes:
             return _filled(current, self._record.parts[at].view(_dtype_of(layout)).reshape(shape))
         items = self.items(at, [])
@@ -213,13 +195,9 @@ class Decoder:
             source[position] = item
         return _filled(current, source.reshape(shape))
 
-    def _tensor(self, _: str, current: object, *fields: Any) -> torch.Tensor:
-        made: torch.Tensor = self._weights(current, *fields[:5])
-        if made.requires_grad:
-            made.grad = self.decode(fields[5], made.grad) if fields[5:] else None
-        return made
-
-    def _weights(self, current: Any, dtype: str, shape: list[int], device: str, role: int, at: Any) -> Any:
+    def _make_tensor(
+        self, current: Any, dtype: str, shape: list[int], device: str, role: int, at: Any, gradient: object = None
+    ) -> torch.Tensor:
         if isinstance(at, list):
             source = torch.from_numpy(np.frombuffer(self.bytes_at(at), np.uint8).copy())
         else:
@@ -228,12 +206,16 @@ class Decoder:
             source = torch.empty(shape, dtype=dtype_of(dtype), device="cpu")
         elif not source.is_sparse:
             source = source.reshape(-1).view(dtype_of(dtype)).view(shape)
+        made: torch.Tensor = current
         if self._can_fill(current, source):
             with torch.inference_mode(current.is_inference()), torch.no_grad():
                 current.data.copy_(source)
-            return current
-        made = source.to(self._target or self._device(device), copy=True)
-        return nn.Parameter(made, bool(role & 1)) if role & 2 else made.requires_grad_(bool(role))
+        else:
+            made = source.to(self._target or self._device(device), copy=True)
+            made = nn.Parameter(made, bool(role & 1)) if role & 2 else made.requires_grad_(bool(role))
+        if made.requires_grad:
+            made.grad = self.decode(gradient, made.grad)
+        return made
 
     def _can_fill(self, current: Any, source: torch.Tensor) -> bool:
         if type(current) not in PLAIN_TENSORS or source.is_sparse or current.layout != torch.strided:
@@ -241,7 +223,7 @@ class Decoder:
         is_own = current.is_leaf and current.data_ptr() not in self._known.memory and 0 not in current.stride()
         return bool(is_own and (current.shape, current.dtype) == (source.shape, source.dtype))
 
-    def _array(self, _: str, current: Any, dtype: str, shape: list[int], at: Any) -> np.ndarray:
+    def _make_array(self, current: Any, dtype: str, shape: list[int], at: Any) -> np.ndarray:
         if isinstance(at, int):
             return _filled(current, self._record.parts[at])
         data = self.bytes_at(at) if isinstance(at, list) else self._block(at).data
@@ -260,32 +242,31 @@ class Decoder:
             return base(items)
         return current
 
-    def _fill_parts(self, _: str, current: Any, tree: Any) -> Any:
+    def _make_filled(self, current: Any, tree: Any) -> Any:
         """A container whose tensors and arrays are its first ones."""
         self._fills_tensors = True
         return self.decode(tree, current)
 
-    def _replaced(self, _: str, current: Any, tree: Any) -> Any:
+    def _make_replaced(self, current: Any, tree: Any) -> Any:
         """A list whose items are made anew."""
         if type(current) is not list:
             return self.decode(tree)
         current[:] = self.decode(tree)
         return current
 
-    def _deque(self, _: str, current: Any, trees: Any, length: int | None) -> Any:
+    def _make_deque(self, current: Any, trees: Any, length: int | None) -> Any:
         items = self.items(trees, [])
-        if not variables.derives(type(current), collections.deque):
-            return collections.deque(items, length)
-        current.clear()
-        current.extend(items)
-        return current
+        made = current if variables.derives(type(current), collections.deque) else collections.deque(maxlen=length)
+        made.clear()
+        made.extend(items)
+        return made
 
-    def _named(self, _: str, current: Any, trees: Any, name: str) -> Any:
+    def _make_named(self, current: Any, trees: Any, name: str) -> Any:
         kind = self._class(name, current, tuple)
         items = self.items(trees, list(current) if type(current) is kind else [])
         return tuple.__new__(kind, items) if hasattr(kind, "_fields") else kind(items)
 
-    def _mapping(self, _: str, current: Any, key_trees: Any, trees: Any, name: str) -> Any:
+    def _make_dict(self, current: Any, key_trees: Any, trees: Any, name: str) -> Any:
         keys = self.items(key_trees, [])
         if not variables.derives(type(current), dict):
             kind, _, factory = name.partition(" ")
@@ -296,14 +277,14 @@ class Decoder:
             current[key] = item
         return current
 
-    def _generator(self, _: str, current: Any, base: int, device: str, span: list[int]) -> Any:
+    def _make_random(self, current: Any, base: int, device: str, span: list[int]) -> Any:
         state = unpack(self.bytes_at(span))
         if not variables.derives(type(current), GENERATORS[base]):
             current = _new_generator(GENERATORS[base], state, self._device(device))
         set_state(current, state)
         return current
 
-    def _object(self, _: str, current: object, name: str, trees: dict[str, Any]) -> object:
+    def _make_object(self, current: object, name: str, trees: dict[str, Any]) -> object:
         kind = self._class(name, current)
         if type(current) is not kind:
             native = next(base for base in variables.bases_of(kind) if not self._known.script.has_class(base))
@@ -314,15 +295,13 @@ class Decoder:
             attributes.set(current, key, self._part(tree, present.get(key, ABSENT)))
         return current
 
-    def _state(self, _: str, current: Any, name: str, tree: Any, more: Any) -> object:
+    def _make_state(self, current: Any, name: str, tree: Any, more: Any) -> object:
         state = self.decode(tree)
         is_alike = self._known.traits_of(current).name == name
-        if isinstance(more, bool) and not (is_alike and self._can_load(current)):
-            if (template := template_of(self._context, name, list(state))) is None:
+        if not is_alike or (isinstance(more, bool) and not self._can_load(current)):
+            if not isinstance(more, bool) or (template := template_of(self._context, name, list(state))) is None:
                 raise Lost(f"the script has not created its {name.rpartition(':')[2]} at this point")
             current = materialize(template) if find_members(template) else copy.deepcopy(template)
-        elif not is_alike:
-            raise Lost(f"the script has not created its {name.rpartition(':')[2]} at this point")
         if isinstance(more, list):
             state = own_state.by_name(current, state, more, parameter_labels(current, self._known))
         try:
@@ -341,18 +320,18 @@ class Decoder:
         is_kept = any(one.data_ptr() in self._known.memory for one in module.parameters() if type(one) is nn.Parameter)
         return not is_kept and not find_members(module)
 
-    def _counted(self, _: str, current: Any, count: int) -> object:
+    def _make_counted(self, current: Any, count: int) -> object:
         if not iterators.skip_to(current, count):
             raise Lost("it is an iterator")
         return current
 
-    def _iterator(self, _: str, current: object, position: int | None) -> object:
+    def _make_iterator(self, current: object, position: int | None) -> object:
         is_iterator = self._known.traits_of(current).kind is Kind.ITERATOR
         if not is_iterator or stamps.position_of(current, self._known) != position:
             raise Lost("it is an iterator")
         return current
 
-    def _other(self, _: str, current: object, name: str) -> object:
+    def _make_other(self, current: object, name: str) -> object:
         if current is ABSENT or self._known.traits_of(current).name != name:
             raise Lost(f"the script has not created its {name.rpartition(':')[2]} again")
         return current

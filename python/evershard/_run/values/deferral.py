@@ -6,8 +6,10 @@ that the loop keeps changing in other ways counts as lost. See late.py for a com
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from evershard._local_state.team import Team
-from evershard._run.values.slots import Look, Slot
+from evershard._run.values.slots import Slot
 from evershard._step.holder import Holder
 from evershard._step.resident import Resident
 
@@ -46,10 +48,10 @@ class Deferral:
         self.may_commit, self.is_on, self.is_eager = map(any, zip(*answers))
         return self.is_on and not self.may_commit
 
-    def plan(self, look: Look) -> None:
+    def plan(self, watched: Collection[Slot]) -> None:
         """Chooses the deferred values. A hot tensor is copied, which costs about as much as the script's own write."""
         quiet = []
-        for slot in look.watched:
+        for slot in watched:
             stamp = slot.stamp
             is_quiet = not slot.is_hot or (slot.has_grown and self._is_resident and not slot.is_presumed)
             is_costly = stamp.item_cost > max(_HOT_COST_MAX, stamp.byte_cost)
@@ -61,7 +63,7 @@ class Deferral:
             is_on_trial = self._ticks <= _TRIAL_TICKS and slot.cost <= _QUIET_COST_MAX
             slot.is_deferred = slot.is_assumed = cost > _QUIET_COST_MAX and not is_on_trial
             cost -= slot.cost
-        self.has_deferred = any(slot.is_deferred for slot in look.watched)
+        self.has_deferred = any(slot.is_deferred for slot in watched)
 
 
 def _priority(slot: Slot) -> tuple[bool, int]:

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
+from numpy.lib.recfunctions import flatten_descr
 from torch import nn
 
 from evershard._local_state.digests import digest_of
@@ -42,6 +43,7 @@ _BLOCK_ITEMS, _BLOCK_BYTES = 64, 96 << 10
 _COPIED_BYTES_MAX = 4096
 _DEPTH_MAX = 32
 _FLAT = SCALARS | {str}
+_NUMBERS = "biufcMm"
 #: From this length, a list of numbers is stored as bytes.
 _PACKED_MIN = 4
 MAPPINGS: dict[str, Any] = {kind.__name__: kind for kind in (dict, collections.OrderedDict, collections.Counter)}
@@ -202,7 +204,7 @@ class Encoder:
         kind = traits.kind
         if kind is Kind.CONTAINER:
             return self._mapping(value, traits) if traits.container is dict else self._sequence(value, traits)
-        if kind is Kind.ARRAY and type(value) is np.ndarray and value.dtype.kind in "biufcMm":
+        if kind is Kind.ARRAY and type(value) is np.ndarray and value.dtype.kind in _NUMBERS:
             self._count(value.nbytes)
             self._has_tensors = True
             is_small = value.nbytes <= _COPIED_BYTES_MAX
@@ -259,8 +261,7 @@ class Encoder:
     def _pieces(self, blocks: Blocks, items: list[object], length: int) -> Iterator[object]:
         """Only those that differ from all earlier ones are encoded."""
         for some in stamps.pieces_of(items[: len(items) - len(items) % length], length):
-            with variables.without_overrides():
-                block = blocks.of((blocks.stamper.key_of(some), self._is_key))
+            block = blocks.of((blocks.stamper.key_of(some), self._is_key))
             if not isinstance(inner := block.content, Record):
                 encoder = Encoder(self._context, self._name, self._limit - self._weight, self._must_create)
                 encoder._is_state, encoder._is_key, encoder._open = self._is_state, self._is_key, self._open
@@ -317,7 +318,7 @@ class Encoder:
         """An array with fields, objects or text. Only numbers are stored as bytes."""
         self._count(value.nbytes)
         head = ["records", _layout_of(value.dtype), value.shape]
-        if _has_only_numbers(value.dtype):
+        if all(field.base.kind in _NUMBERS for _, field in flatten_descr(value.dtype)):
             return [*head, self._part(value.ravel().view(np.uint8)), True]
         return [*head, self.items(value.ravel().tolist()), False]
 
@@ -459,12 +460,6 @@ class Encoder:
 
 def _layout_of(dtype: np.dtype) -> str:
     return "'T'" if dtype.kind == "T" else repr(np.lib.format.dtype_to_descr(dtype))
-
-
-def _has_only_numbers(dtype: np.dtype) -> bool:
-    if dtype.names is None:
-        return dtype.base.kind in "biufcMm" if dtype.base.names is None else _has_only_numbers(dtype.base)
-    return all(_has_only_numbers(dtype[name]) for name in dtype.names)
 
 
 def parameter_labels(optimizer: torch.optim.Optimizer, known: Known) -> list[list[str]]:

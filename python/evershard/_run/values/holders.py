@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import collections
-import contextlib
-import functools
-import weakref
 from collections.abc import Callable, Collection, Mapping, Sequence
 from types import CellType
 from typing import Any
 
-from evershard._run.values.kinds import Traits
+from evershard._run.values.kinds import Traits, reference_to
 from evershard._torch.compat import variables
 
 _DICTS = (dict, collections.defaultdict, collections.Counter)
@@ -22,13 +19,15 @@ class Holder:
     #: Whether its names are variables, which raise if they are read before they are assigned.
     has_variables = False
 
-    def __init__(self, label: str, path: str):
+    def __init__(self, label: str = "", path: str = ""):
         self.label = label
         self.path = path
         #: The scopes of its names for syntax.py, and the files that may assign them besides those on the stack.
         self.scopes: Sequence[str] = ("",)
         self.files: Sequence[str] = ()
+        #: The names that are not followed, and if it has any, the only ones that are.
         self.skipped: Collection[str] = ()
+        self.only: Collection[str] = ()
         #: What a message calls its values instead of their own names.
         self.title: str | None = None
         #: Whether it is a loader or a part of one, and whether it is a module of the model or inside one.
@@ -73,40 +72,48 @@ class FrameHolder(Holder):
         return self.call is not None and variables.set_local(self.call.frame, name, value)
 
 
-class GlobalsHolder(Holder):
-    has_variables = True
+class DictHolder(Holder):
+    """A small dict with text as its keys, such as a configuration. Only its changed entries are stored."""
 
-    def __init__(self, label: str, path: str, names: dict[str, Any]):
+    def __init__(self, label: str, path: str, find: Callable[[], Any]):
         super().__init__(label, path)
-        self.names = names
-        self.files = [file] if type(file := names.get("__file__")) is str else []
+        self.find = find
 
     def read(self) -> Mapping[str, Any] | None:
-        return self.names.copy()
+        found = self.find()
+        return None if found is None else entries_of(found)
 
     def write(self, name: str, value: object, is_buffer: bool = False) -> bool:
-        self.names[name] = value
-        return True
+        if (found := self.find()) is not None:
+            found[name] = value
+        return found is not None
+
+    def step_to(self, name: str) -> str:
+        return super().step_to(name) if self.has_variables else f"[{name!r}]"
+
+
+class GlobalsHolder(DictHolder):
+    has_variables = True
+
+    def __init__(self, path: str, names: dict[str, Any]):
+        super().__init__(str(names.get("__name__")), path, lambda: names)
+        self.files = [file] if type(file := names.get("__file__")) is str else []
 
 
 class ClosureHolder(Holder):
     """The script's names for its values are those of the variables."""
 
-    def __init__(self, label: str, cells: Callable[[], Mapping[str, CellType]]):
-        super().__init__(label, "")
+    def __init__(self, label: str, cells: Mapping[str, CellType]):
+        super().__init__(label)
         self._cells = cells
 
     def read(self) -> Mapping[str, Any] | None:
-        found = {}
-        for name, cell in self._cells().items():
-            with contextlib.suppress(ValueError):
-                found[name] = cell.cell_contents
-        return found
+        return variables.contents_of(self._cells)
 
     def write(self, name: str, value: object, is_buffer: bool = False) -> bool:
-        if (cell := self._cells().get(name)) is not None:
-            cell.cell_contents = value
-        return cell is not None
+        if name in self._cells:
+            self._cells[name].cell_contents = value
+        return name in self._cells
 
 
 class ClassHolder(Holder):
@@ -131,11 +138,7 @@ class ObjectHolder(Holder):
         self.is_own = traits.is_own
         self.scopes = ["", *(variables.qualified_name_of(base).rpartition(".")[2] for base in traits.bases)]
         self._attributes = traits.attributes
-        self.owner: Callable[[], Any]
-        try:
-            self.owner = weakref.ref(owner)
-        except TypeError:
-            self.owner = functools.partial(_same, owner)
+        self.owner: Callable[[], Any] = reference_to(owner)
 
     def read(self) -> Mapping[str, Any] | None:
         owner = self.owner()
@@ -192,32 +195,8 @@ class ModuleHolder(ObjectHolder):
         return f"[{name}]" if name.isdigit() else f".{name}"
 
 
-class DictHolder(Holder):
-    """A small dict with text as its keys, such as a configuration. Only its changed entries are stored."""
-
-    def __init__(self, label: str, path: str, find: Callable[[], Any]):
-        super().__init__(label, path)
-        self._find = find
-
-    def read(self) -> Mapping[str, Any] | None:
-        found = self._find()
-        return None if found is None else entries_of(found)
-
-    def write(self, name: str, value: object, is_buffer: bool = False) -> bool:
-        if (found := self._find()) is not None:
-            found[name] = value
-        return found is not None
-
-    def step_to(self, name: str) -> str:
-        return f"[{name!r}]"
-
-
 def entries_of(mapping: Any) -> dict[str, Any]:
     """A copy, in the order of its iteration."""
     if type(mapping) in _DICTS:
         return dict.copy(mapping)
     return dict((collections.OrderedDict if type(mapping) is collections.OrderedDict else dict).items(mapping))
-
-
-def _same(value: object) -> object:
-    return value

@@ -11,7 +11,6 @@ The dict of `Values.state_dict` is a stored format.
 from __future__ import annotations
 
 import contextlib
-import functools
 import importlib.util
 import json
 import sys
@@ -39,14 +38,14 @@ from evershard._run.values import constants, copies, marks, places, records, syn
 from evershard._run.values.aliases import Linker
 from evershard._run.values.blobs import Blobs
 from evershard._run.values.deferral import Deferral
-from evershard._run.values.encoding import SECRET, Context, Record
+from evershard._run.values.encoding import SECRET, Context, Record, dumps
 from evershard._run.values.kinds import Kind, Known
-from evershard._run.values.late import Late, Moment, Unseen, with_late
+from evershard._run.values.late import Late, Unseen, with_late
 from evershard._run.values.records import Entry, Flag, Records
+from evershard._run.values.rules import Judge
 from evershard._run.values.sealing import Sealer
 from evershard._run.values.search import Scope
 from evershard._run.values.slots import Epoch, Look, Phase, Slot
-from evershard._run.values.survivors import Survivors
 from evershard._run.values.watching import Watcher, matcher_of
 from evershard._run.values.writing import Failure, Outcome, Writer
 from evershard._step.holder import Holder
@@ -72,7 +71,6 @@ class Subject(NamedTuple):
     #: Those of `Run.after_step`.
     functions: Sequence[object]
     scope: Callable[[], Scope]
-    is_driven: bool
     #: Whether the script has copied the model since it opened the run, and whether that lacked its trained layers.
     has_copied: bool
     has_copied_unloaded: bool
@@ -88,18 +86,20 @@ class Subject(NamedTuple):
 class Values(ScriptValues):
     """Those of one start."""
 
-    _watcher: Watcher
-    _records: Records
-    _writer: Writer
-    _late: Late
-
     def __init__(self, subject: Subject, progress: Progress):
         self._subject = subject
         self._progress = progress
         self._differences = subject.differences
         member = subject.member
         self._blobs = Blobs(member, subject.team, lambda: progress.token)
-        self._survivors = Survivors(f"{member.cluster.namespace}/{member.name}/{member.rank}")
+        known = self._known = Known(variables.Script(is_caller=not progress.is_driven), subject.parts)
+        self._context = Context(known, Sealer(member.cluster), self._blobs, subject.model, matcher_of(subject.harmless))
+        judge = self._judge = Judge(known, f"{member.cluster.namespace}/{member.name}/{member.rank}")
+        self._watcher = Watcher(self._context, judge)
+        self._records = Records(self._context, judge, self._refuse)
+        self._writer = Writer(self._context, judge, self._watcher.by_label)
+        self._deferral = Deferral(subject.team)
+        self._late = Late(self._context, self._watcher, self._records, self._deferral, member, self._differences)
         self._marks = marks.Marks()
         self._has_searched = False
         #: Until a restart has arrived: the entries of its commit, and the titles that it has written so far.
@@ -108,7 +108,6 @@ class Values(ScriptValues):
         #: What changes rarely. `_loaded` has that of the stored state, or is None if that has no values.
         self._facts: dict[str, Any] = {"rank": member.rank, "ranks": member.size, "generators": {}, "firsts": {}}
         self._loaded: dict[str, Any] | None = None
-        self._facts_text = ""
         self._did_read_ahead = False
         #: The present length and checksum of the data that `_facts` names.
         self._data_now: Sequence[Any] | None = None
@@ -124,7 +123,6 @@ class Values(ScriptValues):
         self._cleanup = contextlib.ExitStack()
         self._sites: set[object] = set()
         self._ticks = 0
-        self._deferral = Deferral(subject.team)
         #: Whether the last look was a complete one, for a tick between two epochs.
         self._is_compared = False
         self._unseen: Unseen | None = None
@@ -132,9 +130,8 @@ class Values(ScriptValues):
         self._outputs: list[Slot] = []
         #: The script's hooks at the first loop, and the id that PyTorch's next hook had at the last count.
         self._first_hooks = self._next_hook = 0
-        #: What may outlive this start: the slots with their first stamps, and the generators with their first states.
+        #: The first stamps of the slots whose objects may outlive this start.
         self._lasting: dict[Slot, object] = {}
-        self._left: dict[int, tuple[object, object]] = {}
         #: The titles of the values that a restart would lose.
         self.lost: list[str] = []
 
@@ -156,12 +153,13 @@ class Values(ScriptValues):
             self._loaded = facts
 
     def enter(self, thread: int) -> None:
+        self._watcher.thread = thread
         if not self._has_searched:
             self._has_searched = True
-            self._search(thread)
+            if "*" not in self._subject.harmless:
+                self._search()
         groups = (group for one in local_optimizers.existing() for group in vars(one).get("param_groups", ()))
-        self._context.known.optimized = {id(one) for group in groups for one in group["params"]}
-        self._watcher.thread = thread
+        self._known.optimized = {id(one) for group in groups for one in group["params"]}
         self._loop = None
 
     def check_data(self, has_epochs_left: bool) -> None:
@@ -170,17 +168,15 @@ class Values(ScriptValues):
         if now is not None and (source := self._facts.get("data")):
             facts = samples.compare(source[2:], now, may_grow=has_epochs_left)
             self._differences.compare_data(facts)
-            self._set_fact("data", [*source[:2], *now])
+            source[2:] = now
 
     def skip(self, place: Place, is_outer: bool) -> None:
         kind = marks.AFTER_OUTER if is_outer else marks.AFTER_LOOP
         marked = self._marks.place_of(kind)
-        if marked is None or marked < place or (not is_outer and marked[:2] != place[:2]) or not self._committed_later:
+        if marked is None or marked < place or (not is_outer and marked[:2] != place[:2]):
             return
-        with self._looking(Phase.REPEATED):
-            entries = self._marks.entries(kind, self._committed)
-            # After an earlier loop, the code at least finds what such a loop leaves, and no empty list of losses.
-            self._write([entry for entry in entries if marked == place or entry.flags & Flag.CHANGED_IN_LOOP])
+        # After an earlier loop, the code at least finds what such a loop leaves, and no empty list of losses.
+        self._write_mark(kind, Phase.REPEATED, lambda entry: marked == place or entry.flags & Flag.CHANGED_IN_LOOP)
 
     def begin_outer(self) -> None:
         self._epoch = None
@@ -201,22 +197,21 @@ class Values(ScriptValues):
         self._loop = None
         if self._progress.target is None:
             self._mark(marks.EPOCH, place, Phase.OTHER, is_light=self._is_compared)
-        elif self._marks.place_of(marks.EPOCH) == place and self._committed_later:
-            with self._looking(Phase.OTHER):
-                self._write(self._marks.entries(marks.EPOCH, self._committed))
+        elif self._marks.place_of(marks.EPOCH) == place:
+            self._write_mark(marks.EPOCH, Phase.OTHER)
 
     def begin_loop(self, loop: Loop) -> None:
         if loop.is_stateful:
             self._watcher.drop(loop.data)
         for generator in () if loop.is_leased else generators_in(loop.data):
-            if self._facts["generators"].get(label := self._context.known.label_of(generator)) is False:
-                self._set_fact("generators", {**self._facts["generators"], label: True})
+            if (label := self._known.label_of(generator)) in self._facts["generators"]:
+                self._facts["generators"][label] = True
         with self._looking(Phase.REPEATED, may_see_settings=not loop.place[2], begins_loop=True) as look:
             if "data" not in self._facts and loop.is_in_epoch and not loop.is_leased and self._progress.target is None:
                 parts = set(map(id, self._subject.parts().values()))
                 is_kept = not parts.isdisjoint((id(loop.data), id(samples.dataset_of(loop.data))))
                 is_untouched = not is_kept and not any(slot.owner.holder.is_in_data for slot, _ in look.changed)
-                self._set_fact("data", constants.source_of(loop.data, self._watcher.slots()) if is_untouched else None)
+                self._facts["data"] = constants.source_of(loop.data, self._watcher.slots()) if is_untouched else None
             self._require_awaited()
             for slot, _ in look.changed:
                 slot.begin_loop(self._epoch)
@@ -227,10 +222,9 @@ class Values(ScriptValues):
     def start_loop(self, loop: Loop, is_resumed: bool) -> None:
         if not is_resumed:
             self._mark(marks.LOOP, loop.place, Phase.REPEATED, is_light=True)
-        elif self._marks.place_of(marks.LOOP) == loop.place and self._committed_later:
-            with self._looking(Phase.REPEATED):
-                outcome = self._write(self._marks.entries(marks.LOOP, self._committed))
-            self._stop_for([one for one in outcome.lost if one.entry.record.tree.startswith('["iterator"')])
+        elif self._marks.place_of(marks.LOOP) == loop.place:
+            lost = self._write_mark(marks.LOOP, Phase.REPEATED)
+            self._stop_for([one for one in lost if one.entry.record.tree.startswith('["iterator"')])
 
     def after_first_read(self) -> None:
         with self._looking(Phase.READING):
@@ -251,17 +245,14 @@ class Values(ScriptValues):
         with self._looking(Phase.READING if is_inside else Phase.REPEATED, begins_loop=at.moment != BEFORE) as look:
             if self._progress.repeated.has_seen_later and not self._writer.is_edited:
                 self._refuse_first_changes(look)
-            read = look.touched if is_inside else []
-            outcome = self._write(
-                entries, {one for one in read if self._did_read_ahead or one.traits.kind is Kind.ITERATOR}
-            )
+            read = {slot for slot in look.touched if self._did_read_ahead or slot.traits.kind is Kind.ITERATOR}
+            outcome = self._write(entries, read if is_inside else ())
         self._blobs.release(self._owns_blobs(self._loaded or {}))
         self._committed = []
         self._writer.set_again.clear()
         self._writer.linker = Linker()
-        is_awaited = [at.moment == BEFORE and bool(one.entry.flags & Flag.REBUILT) for one in outcome.lost]
-        self._awaited = [one for one, waits in zip(outcome.lost, is_awaited) if waits]
-        self._stop_for([one for one, waits in zip(outcome.lost, is_awaited) if not waits])
+        self._awaited = [one for one in outcome.lost if at.moment == BEFORE and one.entry.flags & Flag.REBUILT]
+        self._stop_for([one for one in outcome.lost if one not in self._awaited])
         restored = [title for one in outcome.written if (title := one.entry.names[2]) in self._written]
         parts = [f"has restored {_listed(restored)}"] if restored else []
         parts += [f"has no place for the stored {_listed(outcome.placeless)}"] if outcome.placeless else []
@@ -308,11 +299,7 @@ class Values(ScriptValues):
     def close(self) -> None:
         self._cleanup.close()
         self._loop = self._state = self._unseen = None
-        if self._has_searched:
-            self._context.known.digests.forget_before(sys.maxsize)
-        for value, stamp in self._left.values():
-            self._survivors.add(value, stamp)
-        self._left = {}
+        self._known.digests.forget_before(sys.maxsize)
 
     def before_hook(self) -> list[Entry]:
         """The values before a callback's hook, for `changes_since`."""
@@ -322,9 +309,8 @@ class Values(ScriptValues):
     def changes_since(self, before: Sequence[Entry]) -> bytes:
         """The earlier entries of the small values that have changed."""
         old = {entry.place: entry for entry in before}
-        changed = [
-            new for new in self.before_hook() if new.place not in old or old[new.place].record[:2] != new.record[:2]
-        ]
+        now = self.before_hook()
+        changed = [new for new in now if new.place not in old or old[new.place].record[:2] != new.record[:2]]
         earlier = [old.get(new.place, new._replace(record=Record(_UNSET)))._replace(links="") for new in changed]
         small = [one for one in earlier if not (one.record.parts or one.record.blobs or one.record is records.LATER)]
         return pack(records.serialize(small))
@@ -338,75 +324,55 @@ class Values(ScriptValues):
 
     def start_again(self, owner: object) -> None:
         """A restart that has not arrived leaves the attributes of this object as the script sets them."""
-        label = self._context.known.label_of(owner)
-        self._committed = [entry for entry in self._committed if entry.names[0] != label]
-        self._writer.excluded = label
+        self._writer.excluded.add(self._known.label_of(owner))
 
-    @property
-    def _committed_later(self) -> bool:
-        """False once a restart from an older state has passed the place of that state."""
-        return not self._progress.has_put_back
-
-    def _search(self, thread: int) -> None:
+    def _search(self) -> None:
         subject = self._subject
-        known = Known(variables.Script(is_caller=not subject.is_driven), subject.parts)
-        sealer = Sealer(subject.member.cluster)
-        context = self._context = Context(known, sealer, self._blobs, subject.model, matcher_of(subject.harmless))
-        watcher = self._watcher = Watcher(context, thread)
-        self._records = Records(context, watcher.judge, self._refuse)
-        self._writer = Writer(context, watcher.judge, watcher.by_label)
-        self._late = Late(context, watcher, self._records, self._deferral, subject.member, self._differences)
-        try:
-            if "*" not in subject.harmless:
-                search = watcher.search(subject.scope(), subject.kept(), subject.functions, self._adopt)
-                for slot, value in search.owners:
-                    if slot.traits.kind in (Kind.CONTAINER, Kind.GENERATOR, Kind.ITERATOR):
-                        is_outside = not (slot.owner.holder.is_in_data or slot.owner.holder.is_in_model)
-                        slot.is_survivor = is_outside and self._survivors.has(value, slot.stamp)
-                        self._lasting[slot] = slot.stamp
-                running = {(call.file, call.line) for call in known.script.calls(thread)}
-                if lines := [one for one in subject.lines if known.script.has_file(one[0]) and one not in running]:
-                    watcher.attach(Phase.OTHER)
-                    copies.keep_results(watcher, lines)
-                self._outputs = places.outputs(watcher)
-                self._first_hooks = variables.count_hooks(subject.model, known.script)
-                if subject.has_copied or subject.has_called:
-                    self._keep_copies(copies.keep(subject.model, search.owners, subject.has_copied))
-                self._compare_start()
-                look = Look(context)
-                look.watched = dict(search.owners)
-                self._deferral.plan(look)
-        finally:
-            watcher.detach()
-        if "*" not in subject.harmless:
-            self._cleanup.callback(imports.listen(known.script.has_file, self._add_module))
-            self._import_again((self._loaded or {}).get("modules", []))
-        self._set_fact("rank", subject.member.rank)
+        watcher = self._watcher
+        script = self._known.script
+        owners = watcher.search(subject.scope(), subject.kept(), subject.functions, self._adopt)
+        for slot, value in owners:
+            if slot.traits.kind in (Kind.CONTAINER, Kind.GENERATOR, Kind.ITERATOR):
+                is_outside = not (slot.owner.holder.is_in_data or slot.owner.holder.is_in_model)
+                slot.is_survivor = is_outside and self._judge.has_survived(value, slot.stamp)
+                self._lasting[slot] = slot.stamp
+        running = {(call.file, call.line) for call in script.calls(watcher.thread)}
+        lines = [one for one in subject.lines if script.has_file(one[0]) and one not in running]
+        with watcher.attached(Phase.OTHER if lines else None):
+            copies.keep_results(watcher, lines)
+            self._outputs = places.outputs(watcher)
+            if subject.has_copied or subject.has_called:
+                self._keep_copies(copies.keep(subject.model, owners, subject.has_copied))
+            self._compare_start()
+        self._first_hooks = variables.count_hooks(subject.model, script)
+        self._deferral.plan([slot for slot, _ in owners])
+        self._cleanup.callback(imports.listen(script.has_file, self._add_module))
+        self._import_again((self._loaded or {}).get("modules", []))
 
     def _add_module(self, module: ModuleType) -> None:
-        if self._context.known.script.has_module(vars(module)):
+        if self._known.script.has_module(vars(module)):
             self._watcher.add_module(module)
-            self._set_fact("modules", sorted({*self._facts.get("modules", []), module.__name__}))
+            self._facts["modules"] = sorted({*self._facts.get("modules", []), module.__name__})
 
     def _import_again(self, names: Sequence[str]) -> None:
         """The script's own modules that an earlier start has imported late. Its source must still name them."""
         for name in names:
             package, _, member = name.rpartition(".")
-            sources = map(syntax.text_of, filter(self._context.known.script.has_file, self._context.known.files))
+            sources = map(syntax.text_of, filter(self._known.script.has_file, self._known.files))
             is_named = any(member in text for text in sources) and (not package or package in sys.modules)
             spec = importlib.util.find_spec(name) if is_named else None
-            if spec is not None and self._context.known.script.has_file(spec.origin or "<frozen>"):
+            if spec is not None and self._known.script.has_file(spec.origin or "<frozen>"):
                 self._add_module(importlib.import_module(name))
             elif name not in self._watcher.by_label:
                 lost = [entry for entry in self._committed if entry.names[0] == name]
                 self._stop_for([Failure(entry, f"import {name} before the first loop") for entry in lost])
 
-    def _keep_copies(self, found: copies.Copies) -> None:
+    def _keep_copies(self, rows: Sequence[copies.RowCopy]) -> None:
         """A restart from a state of 0.9.0 cannot tell which copies that start had."""
         earlier = (self._loaded or {}).get("copies", [])
         if self._subject.has_copied_unloaded and (self._loaded is not None or self._progress.target is None):
-            found.refuse_new({*earlier, *(entry.names[2] for entry in self._committed)}, self._differences)
-        self._facts["copies"] = sorted({*earlier, *found.kept})
+            copies.refuse_new(rows, {*earlier, *(entry.names[2] for entry in self._committed)}, self._differences)
+        self._facts["copies"] = sorted({*earlier, *(slot.title for slot, _, _ in rows if slot.is_from_model)})
 
     def _adopt(self, label: str, generator: object, is_in_data: bool) -> bool:
         """The run treats these as it does the global generators. A state must have had each from its first loop."""
@@ -418,20 +384,20 @@ class Values(ScriptValues):
         is_in_data = stored.get(label, is_in_data)
         if self._progress.target is not None and label not in stored:
             return False
-        if not is_in_data and self._progress.target is not None and self._survivors.has(generator, state):
+        if not is_in_data and self._progress.target is not None and self._judge.has_survived(generator, state):
             return False
         generators.add(label, generator)
         self._facts["generators"][label] = is_in_data
-        self._left[id(generator)] = (generator, state)
+        self._judge.note_survivor(generator, state)
         return True
 
     def _compare_start(self) -> None:
         """With another number of ranks, a script may derive other constants, and read other data."""
-        now = self._facts["constants"] = constants.of_model(self._watcher.others, self._watcher.judge)
+        now = self._facts["constants"] = constants.of_model(self._watcher.others, self._judge)
         loaded = self._loaded
         unread = (loaded or {}).get("unreadable", [])
         if unread := [function for function in unread if not self._context.is_harmless(function)]:
-            self._differences.stop("values", f"could not read {_variables_of(unread)}", _remedy_for_unread(unread))
+            self._differences.stop("values", *_unread("could not", unread))
         device = next((one.device.type for one in self._subject.model.parameters() if type(one) is nn.Parameter), "")
         self._facts.update(source=self._watcher.source(), device=device)
         if loaded is None:
@@ -446,9 +412,7 @@ class Values(ScriptValues):
         if is_resized:
             return
         changing = {"{}.{}".format(*entry.names) for entry in self._committed}
-        if labels := [
-            label for label in constants.differing(loaded.get("constants", {}), now) if label not in changing
-        ]:
+        if labels := constants.differing(loaded.get("constants", {}), now, changing):
             cause = f"has a model with other values of {_listed([now[label][0] for label in labels])} than before"
             remedy = "build the same model, with a seed and without sets, or list in harmless= what may differ"
             self._differences.stop("settings", cause, remedy)
@@ -463,56 +427,46 @@ class Values(ScriptValues):
     def _looking(
         self, phase: Phase, is_light: bool = False, may_see_settings: bool = False, begins_loop: bool = False
     ) -> Iterator[Look]:
-        watcher = self._watcher
-        watcher.attach(phase, begins_loop)
-        try:
-            look = Look(self._context, phase, self._epoch)
-            look.is_light = is_light
-            look.sees_settings = may_see_settings and (watcher.sites, begins_loop) not in self._sites
+        with self._watcher.attached(phase, begins_loop):
+            look = Look(self._context, phase, self._epoch, is_light)
+            look.sees_settings = may_see_settings and (self._watcher.sites, begins_loop) not in self._sites
             if look.sees_settings:
-                self._sites.add((watcher.sites, begins_loop))
+                self._sites.add((self._watcher.sites, begins_loop))
             self._look(look)
             if phase is Phase.REPEATED and self._progress.target is not None:
                 self._writer.set_again.update(look.touched)
             yield look
-        finally:
-            watcher.detach()
 
     def _look(self, look: Look) -> None:
         self._is_compared = False
         self._watcher.look(look)
-        self._records.after_look(look)
-        self._deferral.plan(look)
+        self._deferral.plan(look.watched)
 
     def _capture(self, phase: Phase | None, is_light: bool = False) -> dict[str, Any]:
         """Without a `phase`, the script has left its loops, and the state must still serve the last of them."""
         watcher = self._watcher
         loop = self._loop if phase is not Phase.OTHER else None
-        look = Look(self._context, phase or Phase.OTHER, self._epoch)
-        look.is_commit, look.is_light = True, is_light
+        look = Look(self._context, phase or Phase.OTHER, self._epoch, is_light)
+        look.is_commit = True
         look.is_chance = not is_light and self._deferral.may_commit and self._blobs.has_chance
         for slot in self._outputs:
             if not slot.is_changed and places.has_file(slot.first):
                 slot.is_changed = slot.owner.is_stale = True
-        watcher.attach(phase)
-        try:
+        with watcher.attached(phase):
             self._look(look)
             found = self._records.entries(look, None if loop is None else loop.data)
             entries = [*found.values(), *(self._records.last_entries(watcher.returned()) if phase is None else ())]
-        finally:
-            watcher.detach()
         if look.is_chance:
-            self._context.known.digests.forget_before(look.stamper.visit)
+            self._known.digests.forget_before(look.stamper.visit)
         self._note_facts(look, found, is_step=phase is Phase.BODY)
         if watcher.unreadable:
-            unread = list(watcher.unreadable)
-            self._set_fact("unreadable", unread)
-            complain = (
-                functools.partial(self._differences.stop, "values") if self._may_raise else self._differences.foresee
-            )
-            complain(f"cannot read {_variables_of(unread)}", _remedy_for_unread(unread))
-        if self._lasting:
-            self._note_lasting(look)
+            self._facts["unreadable"] = watcher.unreadable
+            self._complain(*_unread("cannot", watcher.unreadable), self._may_raise)
+        for slot, value in look.changed if self._lasting else ():
+            if slot in self._lasting and slot.record is not None:
+                stamp = self._lasting.pop(slot)
+                if not (slot.is_rebound or slot.record.has_tensors):
+                    self._judge.note_survivor(value, stamp)
         self._blobs.note_used([self._marks.blobs, *(entry.record.blobs for entry in entries if entry.record.blobs)])
         # Nothing removes a blob that no commit has named.
         resident = step_of(self._subject.member.join()).resident
@@ -523,33 +477,30 @@ class Values(ScriptValues):
         deferred = [(slot, value) for slot, value in deferred if slot in found or not slot.is_changed]
         name = f"{self._progress.token}/{self._ticks}" if deferred else ""
         if deferred and loop is not None:
-            moment = Moment(name, loop, loop.last_index, () if self._subject.is_driven else watcher.sites)
-            self._unseen = Unseen(self._late, moment, found, deferred)
+            self._unseen = Unseen(self._late, name, loop, found, deferred)
         return {
             "entries": records.serialize(entries),
             "marks": self._marks.packed,
-            "facts": self._facts_text,
+            "facts": dumps(self._facts),
             "blobs": self._blobs.listing,
             "reads_ahead": loop is not None and loop.reads_ahead,
             "light": name,
         }
 
     def _note_facts(self, look: Look, found: Mapping[Slot, Entry], is_step: bool) -> None:
-        firsts = self._facts["firsts"]
-        if self._deferral.is_eager and "is_eager" not in self._facts:
-            self._set_fact("is_eager", True)
-        if new := [slot for slot, one in found.items() if one.flags & Flag.INITIAL.value and one.place not in firsts]:
-            self._set_fact("firsts", {**firsts, **{found[slot].place: places.first_of(slot) for slot in new}})
+        self._facts["is_eager"] = self._deferral.is_eager
+        for slot, entry in found.items():
+            if entry.flags & Flag.INITIAL.value and entry.place not in self._facts["firsts"]:
+                self._facts["firsts"][entry.place] = places.first_of(slot)
         stored = self._facts.get("hooks", 0)
         is_counted = is_step and (stored or self._next_hook != RemovableHandle.next_id)
         if is_counted and not self._context.is_harmless("hooks"):
-            count = variables.count_hooks(self._subject.model, self._context.known.script) - self._first_hooks
+            count = variables.count_hooks(self._subject.model, self._known.script) - self._first_hooks
             if count < stored and not self._next_hook:
                 remedy = "register them before the first loop, or pass harmless=['hooks'] if they change no result"
                 self._differences.stop("values", "lacks hooks that an earlier step has registered on its model", remedy)
             self._next_hook = RemovableHandle.next_id
-            if max(count, 0) != stored:
-                self._set_fact("hooks", max(count, 0))
+            self._facts["hooks"] = max(count, 0)
         for slot in look.watched if self._ticks == _NOTICED_TICK and is_step else ():
             cost = slot.cost + (found[slot].record.weight if slot in found else 0)
             if cost > _NOTICED_COST and not (slot.is_deferred and self._deferral.is_on):
@@ -558,19 +509,19 @@ class Values(ScriptValues):
                     f"depends on it, pass harmless={json.dumps([slot.title])}"
                 )
 
-    def _note_lasting(self, look: Look) -> None:
-        for slot, value in look.changed:
-            if slot in self._lasting and slot.record is not None:
-                stamp = self._lasting.pop(slot)
-                if not (slot.is_rebound or slot.record.has_tensors):
-                    self._left[id(value)] = (value, stamp)
-
     def _mark(self, kind: str, place: Place, phase: Phase, is_light: bool = False) -> None:
         if self._progress.target is not None or self._is_frozen:
             return
         data = None if self._loop is None or kind != marks.LOOP else self._loop.data
         with self._looking(phase, is_light) as look:
             self._marks.put(kind, place, self._records.entries(look, data, is_loop_start=kind == marks.LOOP).values())
+
+    def _write_mark(self, kind: str, phase: Phase, is_wanted: Callable[[Entry], object] = bool) -> list[Failure]:
+        """A restart from an older state has no marks once it has passed the place of that state."""
+        if self._progress.has_put_back:
+            return []
+        with self._looking(phase):
+            return self._write(list(filter(is_wanted, self._marks.entries(kind, self._committed)))).lost
 
     def _write(self, entries: Sequence[Entry], spared: Collection[Slot] = ()) -> Outcome:
         """Inside `_looking`. The written values stay changed, even those that equal their initial ones."""
@@ -610,32 +561,30 @@ class Values(ScriptValues):
     def _refuse(self, slot: Slot, reason: str) -> None:
         """Text on an older cluster gets only a notice, because a renewed access token is no reason to end a run."""
         self.lost += [slot.title] * (slot.title not in self.lost)
-        cause = f"cannot keep {slot.title}, because {reason} ({self._watcher.judge.rules_of(slot).line})"
-        if self._may_raise and reason != SECRET:
-            self._differences.stop("values", cause, self._remedy([slot.title]))
+        cause = f"cannot keep {slot.title}, because {reason} ({self._judge.rules_of(slot).line})"
+        self._complain(cause, self._remedy([slot.title]), self._may_raise and reason != SECRET)
+
+    def _complain(self, cause: str, remedy: str, may_raise: bool) -> None:
+        if may_raise:
+            self._differences.stop("values", cause, remedy)
         else:
-            self._differences.foresee(cause, self._remedy([slot.title]))
+            self._differences.foresee(cause, remedy)
 
     def _remedy(self, titles: Sequence[str]) -> str:
-        keep = "keep= of run_trainer()" if self._subject.is_driven else "run.keep() or run.state"
+        keep = "keep= of run_trainer()" if self._progress.is_driven else "run.keep() or run.state"
         harmless = json.dumps(titles[:_LISTED_MAX])
         return f"create it before the first loop and use {keep}, or pass harmless={harmless} if it may start again"
-
-    def _set_fact(self, name: str, value: object) -> None:
-        self._facts[name] = value
-        self._facts_text = json.dumps(self._facts, separators=(",", ":"))
 
     def _owns_blobs(self, facts: Mapping[str, Any]) -> bool:
         """An independent worker that a resize has added starts with the state of the first."""
         return self._subject.team.size > 1 or facts.get("rank") == self._subject.member.rank
 
 
-def _variables_of(functions: Sequence[str]) -> str:
-    return f"the variables of {_listed(f'{function}()' for function in functions)}, which saves the result of locals()"
-
-
-def _remedy_for_unread(functions: Sequence[str]) -> str:
-    return f"write dict(locals()) there, or pass harmless={json.dumps(functions)} if its variables may start again"
+def _unread(verb: str, functions: Sequence[str]) -> tuple[str, str]:
+    """The cause and its remedy."""
+    names = _listed(f"{function}()" for function in functions)
+    remedy = f"write dict(locals()) there, or pass harmless={json.dumps(functions)} if its variables may start again"
+    return f"{verb} read the variables of {names}, which saves the result of locals()", remedy
 
 
 def _listed(titles: Iterable[str]) -> str:

@@ -96,6 +96,8 @@ class Traits:
         self.kind = self._sort(has_own_base)
         #: Whether a restart may make one from its attributes.
         self.can_create = self.is_own or (self.kind is Kind.MODULE and self.name.startswith(_OF_MODULES))
+        #: No commit can store it.
+        self.is_foreign = self.kind is Kind.RESOURCE or (self.kind is Kind.OBJECT and not self.is_own)
         is_closed = variables.package_of(kind) in _CLOSED and not self.is_data
         self.can_open = self.attributes.exist and (self.is_own or not (is_closed or self.has_state))
 
@@ -170,14 +172,10 @@ class Known:
 
     def add(self, label: str, value: object, is_settled: bool, may_hold: bool = False) -> None:
         """Unless it `may_hold` the value, it leaves out one that has no weak references."""
-        try:
-            self.add_getter(label, id(value), weakref.ref(value))
-        except TypeError:
-            if not may_hold:
-                return
-            self.add_getter(label, id(value), lambda: value)
-        if is_settled:
-            self._settled.add(id(value))
+        if isinstance(get := reference_to(value), weakref.ref) or may_hold:
+            self.add_getter(label, id(value), get)
+            if is_settled:
+                self._settled.add(id(value))
 
     def add_getter(self, label: str, identity: int, get: Callable[[], object]) -> None:
         """`get` returns None once the object is no longer watched."""
@@ -221,3 +219,11 @@ class Known:
                 found = vars(found)[part]
             return found if isinstance(found, type) else None
         return self.classes.get(name)
+
+
+def reference_to(value: object) -> Callable[[], object]:
+    """It is weak, if the value allows that."""
+    try:
+        return weakref.ref(value)
+    except TypeError:
+        return lambda: value

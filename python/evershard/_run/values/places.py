@@ -65,9 +65,9 @@ def problems(
             cause = f"has another number of ranks, so the sum of {title} over them would be wrong"
             yield cause, f"continue with the former number, or pass harmless=[{title!r}] if it may start again"
         elif type(old) is not list and (new := first_of(slot)) != old and not (slot.is_from_model or is_resized):
-            is_given = new in given or any(
-                type(one) is str and one in new and one not in str(old) for one in given if type(new) is str
-            )
+            # A path with a time or a random id may contain any number by chance.
+            words = (one for one in given if type(one) is str and one.strip("0123456789abcdef.-"))
+            is_given = new in given or any(one in str(new) and one not in str(old) for one in words)
             is_chosen = type(new) is not list and looks_chosen(new) and json.dumps(new) != entry.record.tree
             if (writer.is_edited or is_given) and is_chosen and not entry.flags & Flag.SETTING:
                 cause = f"has stored {title}, which began as {old!r}, but the script now begins with {new!r}"

@@ -23,7 +23,7 @@ from evershard._torch.compat import variables
 #: The weight above which a mark leaves a value out, and above which one becomes a blob once it stays the same.
 MARKED_MAX = 12 << 10
 _INLINE_MAX = 64 << 10
-#: A heavier dict in a dataset is a cache.
+#: A heavier dict that a dataset fills while it is read is a cache.
 _CACHE_MAX = 1 << 20
 #: A restart must load a heavier value again by itself, if the code before a loop has made it.
 _REBUILT_MAX = 16 << 20
@@ -104,17 +104,10 @@ class Records:
         self._context = context
         self._judge = judge
         self._refuse = refuse
-        #: The attributes that the script has deleted.
-        self._deleted: dict[Slot, None] = {}
         #: Whether a deferred value's blocks become blobs at once, because light ticks would have to carry them.
         self.defers = False
         self._is_boundary = self._is_loop_start = False
         self._data: object = None
-
-    def after_look(self, look: Look) -> None:
-        for slot in look.touched:
-            if slot.identity == id(ABSENT) and slot.first_traits is not None and slot.first_traits.kind in DATA:
-                self._deleted[slot] = None
 
     def entries(
         self, look: Look, data: object, is_loop_start: bool = False, others: Mapping[Slot, Entry] | None = None
@@ -126,19 +119,19 @@ class Records:
         found = dict(others or {})
         divided = set()
         for slot, value in look.changed:
-            if value is ABSENT or self._judge.starts_again(slot):
+            if value is ABSENT:
+                if slot.first_traits is not None and slot.first_traits.kind in DATA:
+                    found[slot] = Entry(slot.place, Flag.INITIAL.value, Record('["absent"]'))
+            elif self._judge.starts_again(slot):
                 if slot.traits.kind is Kind.RESOURCE:
                     divided.add(slot.owner)
             elif (record := self._record(slot, value, look)) is None:
                 divided.add(slot.owner)
             else:
-                found[slot] = Entry(slot.prefix or place_of(slot), self._flags(slot, record), record)
+                found[slot] = Entry(slot.place, self._flags(slot, record), record)
         self._data = None
         for slot in [slot for slot in found if slot.owner in divided and slot.owner.holder.is_indivisible]:
             del found[slot]
-        for slot in self._deleted:
-            if slot.identity == id(ABSENT):
-                found[slot] = Entry(place_of(slot), Flag.INITIAL.value, Record('["absent"]'))
         shared = aliases.shared_in([entry.record.objects for entry in found.values()])
         tokens: dict[int, int] = {}
         for slot, entry in found.items():
@@ -153,7 +146,7 @@ class Records:
         found = [(slot, slot.record) for slot in slots if slot is not None and slot.record is not None]
         live = self._context.blobs.live
         found = [(slot, record) for slot, record in found if record.tree != LATER.tree and record.blobs <= live]
-        return [Entry(place_of(slot), self._flags(slot, record), record) for slot, record in found]
+        return [Entry(slot.place, self._flags(slot, record), record) for slot, record in found]
 
     def _flags(self, slot: Slot, record: Record) -> int:
         """The sum is written out, because operations on `Flag` are slow."""
@@ -182,8 +175,8 @@ class Records:
                 record = self._judge_gaps(slot, record, value, look)
             slot.awaits_blob = record is not None and record.weight > 0
             # Its parts are views of the script's memory.
-            is_lasting = record is None or slot.is_record_valid or not record.parts
-            slot.record = record and (record if is_lasting else LATER._replace(blobs=record.blobs))
+            later = record and LATER._replace(blobs=record.blobs, has_tensors=record.has_tensors)
+            slot.record = later if record and record.parts and not slot.is_record_valid else record
         elif record is not None and slot.is_watched and type(value) is list and len(value) > slot.length:
             record = self._appended(slot, record, value, look)
         if look.is_commit and record is not None and record.gaps and record.tree.startswith(('["lost"', '["iterator"')):
@@ -192,19 +185,17 @@ class Records:
 
     def _appended(self, slot: Slot, head: Record, items: list[object], look: Look) -> Record | None:
         """For a light tick. If a new item cannot simply be stored, the list gets a comparison after all."""
-        if look.is_commit:
-            encoder = Encoder(self._context, slot.path, WEIGHT_MAX, slot.must_create)
-            encoder.include(head)
-            with contextlib.suppress(TooLarge, *stamps.OF_READING):
-                tree = ["appended", json.loads(head.tree), slot.length, encoder.items(items[slot.length :])]
-                record = encoder.record(tree)._replace(weight=0, blobs=head.blobs)
-                if not record.gaps and record.needs == list(head.needs):
-                    return record
-        else:
+        if not look.is_commit:
             return LATER
+        encoder = Encoder(self._context, slot.path, WEIGHT_MAX, slot.must_create)
+        encoder.include(head)
+        with contextlib.suppress(TooLarge, *stamps.OF_READING):
+            tree = ["appended", json.loads(head.tree), slot.length, encoder.items(items[slot.length :])]
+            record = encoder.record(tree)._replace(weight=0, blobs=head.blobs)
+            if not record.gaps and record.needs == list(head.needs):
+                return record
         slot.is_assumed = slot.is_deferred = False
-        with variables.without_overrides():
-            slot.compare(items, look)
+        slot.compare(items, look)
         slot.is_record_valid = False
         return self._record(slot, items, look)
 
@@ -232,7 +223,7 @@ class Records:
                 return None
         if (order := self._order(slot, value, look)) is not None:
             return order
-        is_cache = holder.is_in_data and slot.traits.container is dict
+        is_cache = holder.is_in_data and slot.traits.container is dict and (slot.is_read or slot.rules.is_filled)
         limit = _CACHE_MAX if is_cache else _REBUILT_MAX if is_fresh else WEIGHT_MAX
         slot.is_record_valid = not slot.is_watched
         has_pieces = slot.has_grown or slot.stamp.item_cost > slot.stamp.byte_cost
@@ -244,40 +235,28 @@ class Records:
             # A parameter group belongs to its optimizer, also after the script has given it a name.
             may_be_group = slot.is_rebound and slot.traits.container is dict and dict.__contains__(value, "params")
             tree = encoder.encode(value, is_owner=slot.is_watched and not may_be_group)
-            if (
-                slot.first_order is not None
-                and tree[0] == "list"
-                and not np.array_equal(ids_of(value), slot.first_order[0])
-            ):
+            has_order = slot.first_order is not None and tree[0] == "list"
+            if has_order and not np.array_equal(ids_of(value), slot.first_order[0]):
                 tree = ["replaced", tree]
             elif slot.first_tensors is not None:
                 # A tensor may be a view of other data, so a restart fills only those that have kept their places.
-                found = tensors_in(value) or ()
-                is_same = len(found) == len(slot.first_tensors) and all(
-                    a() is b for a, b in zip(slot.first_tensors, found)
-                )
-                tree = ["filled", tree] if is_same else tree
+                first = [id(reference()) for reference in slot.first_tensors]
+                tree = ["filled", tree] if list(map(id, tensors_in(value) or ())) == first else tree
             return encoder.record(tree)
         except TooLarge:
-            if is_cache:
-                slot.is_record_valid = True
-                return None
-            if is_fresh:
-                slot.is_record_valid = True
-                return Record(dumps(["checked", checksum(value, reads_device=True)]))
-            return Record("", gaps=[_TOO_LARGE])
+            if not (is_cache or is_fresh):
+                return Record("", gaps=[_TOO_LARGE])
+            slot.is_record_valid = True
+            return None if is_cache else Record(dumps(["checked", checksum(value, reads_device=True)]))
         except stamps.OF_READING as error:
             return Record("", gaps=[f"reading it raises {type(error).__name__}"])
 
     def _order(self, slot: Slot, items: list[object], look: Look) -> Record | None:
         """For a list that has its first items in another order."""
-        if slot.first_order is None or len(items) != len(slot.first_order[0]):
-            return None
         if (order := order_of(slot, items)) is None:
             return None
-        with variables.without_overrides():
-            if look.stamper.stamp([items[at] for at in np.argsort(order).tolist()]) != slot.first_order[1]:
-                return None
+        if look.stamper.stamp([items[at] for at in np.argsort(order).tolist()]) != slot.first_order[1]:
+            return None
         slot.is_record_valid = True
         return Record('["order"]', order.astype("<i4").tobytes(), weight=4 * len(order))
 
@@ -354,22 +333,17 @@ def note_written(slot: Slot, flags: int) -> None:
     slot.is_of_process = slot.is_clock_reading = False
 
 
-def order_of(slot: Slot, items: list[object]) -> np.ndarray | None:
-    """For each item, its position at the first loop. None if the list has other items now."""
+def order_of(slot: Slot | None, items: object) -> np.ndarray | None:
+    """For each item of a list, its position at the first loop. None if the slot has other items now."""
+    if slot is None or slot.first_order is None or type(items) is not list or len(items) != len(slot.first_order[0]):
+        return None
     first = slot.first_order[0]
     now = ids_of(items)
-    if len(first) != len(now):
-        return None
     by_first = np.argsort(first, kind="stable")
     by_now = np.argsort(now, kind="stable")
     order = np.empty(len(now), np.int64)
     order[by_now] = by_first
     return order if np.array_equal(first[by_first], now[by_now]) else None
-
-
-def place_of(slot: Slot) -> str:
-    slot.prefix = dumps([slot.owner.holder.label, slot.alias or slot.name, slot.title])
-    return slot.prefix
 
 
 def _is_result(tensor: Any) -> bool:

@@ -43,6 +43,8 @@ _GLOBAL_GENERATORS = (torch.default_generator, *(getattr(one, "__self__", 0) for
 _LOADER_PARTS = ("dataset", "sampler", "batch_sampler", "collate_fn", "generator", "base_dataloader")
 #: A module that has one of these from another package than PyTorch is taken to save its attributes.
 _SAVING_METHODS = ("get_extra_state", "state_dict", "_save_to_state_dict")
+#: Gets a random generator's label, the generator, and whether it is in a loader. Returns whether the run keeps it.
+Adopt = Callable[[str, object, bool], bool]
 
 
 class Scope(NamedTuple):
@@ -64,54 +66,47 @@ class _Way(NamedTuple):
 
     label: str
     path: str
-    depth: int
-    parent: Holder
+    depth: int = 0
+    parent: Holder = Holder()
 
     def inside(self, step: str) -> _Way:
         return _Way(self.label + step, self.path + step, self.depth + 1, self.parent)
 
 
-class _Except(frozenset[str]):
-    """Contains all names but these."""
-
-    def __contains__(self, name: object) -> bool:
-        return not super().__contains__(name)
-
-
 class Search:
-    """`adopt` gets each random generator with its label and whether it is in a loader. It returns if it keeps it."""
+    """It adds the holders to `by_label`, also under each further label of an object.
 
-    def __init__(self, look: Look, scope: Scope, adopt: Callable[[str, object, bool], bool]):
+    It adds to `listed` those that a look must visit. Those are not the dicts, which their slots follow.
+    """
+
+    def __init__(self, look: Look, by_label: dict[str, Entries], listed: list[Entries], scope: Scope, adopt: Adopt):
         self._look = look
         self._known = look.context.known
+        self._by_label = by_label
+        self._listed = listed
         self._scope = scope
         self._adopt = adopt
-        #: All but the dicts, which their slots follow.
-        self.entries: list[Entries] = []
-        #: With the dicts, and with each further label of an object.
-        self.by_label: dict[str, Entries] = {}
         self._by_id: dict[int, Entries] = {}
         #: By id. The values keep the ids valid.
         self._seen: dict[int, object] = {id(one): one for one in (*_GLOBAL_GENERATORS, *scope.trusted)}
         self._queue: collections.deque[tuple[Entries, int]] = collections.deque()
         #: The slots that follow the changes inside their objects, with those.
         self.owners: list[tuple[Slot, Any]] = []
-        self._variables: dict[str, list[object]] = collections.defaultdict(list)
         self._objects_left = _OBJECTS_MAX
-        self._watched: Collection[str] = ()
+        self._is_late = False
         #: Functions whose further parts come last, so that they take no object's label.
         self._functions: collections.deque[tuple[FunctionType, _Way]] = collections.deque()
 
     def run(self, roots: Sequence[Entries], kept: Mapping[str, object], functions: Iterable[object]) -> None:
         """`roots` are the frames and their globals. `kept` has what the run keeps, by label."""
+        names: dict[int, str] = {}
         for root in roots:
-            self._seen[id(getattr(root.holder, "names", root))] = root
-            self._add(root, 0)
+            self._add(root, 0, is_listed=not isinstance(root.holder, holders.FrameHolder))
             for name, value in (root.holder.read() or {}).items():
-                self._variables[name].append(value)
-        modules = {label: one for label, one in kept.items() if self._known.traits_of(one).kind is Kind.MODULE}
-        for label, module in modules.items():
-            self._add_kept_module(module, label, self._name_of(module, label))
+                names.setdefault(id(value), name)
+        for label, module in kept.items():
+            if self._known.traits_of(module).kind is Kind.MODULE:
+                self._add_kept_module(module, _Way(label, names.get(id(module), label)))
         for label, value in kept.items():
             self._claim(value, label, 0)
         for value in (*self._scope.kept, *self._known.parts().values()):
@@ -119,19 +114,19 @@ class Search:
         counts: collections.Counter[str] = collections.Counter()
         for name, value in self._scope.opened:
             counts[name] += 1
-            way = _Way(f"{name}{counts[name]}", self._name_of(value, name), 0, Holder("", ""))
+            way = _Way(f"{name}{counts[name]}", names.get(id(value), name))
             if id(value) not in self._seen:
                 self._open(value, way, self._known.traits_of(value)).is_indivisible = False
         self._work()
         for at, function in enumerate(functions):
-            self._visit(function, _Way(f"after_step[{at}]", "after_step", 0, Holder("", "")))
+            self._visit(function, _Way(f"after_step[{at}]", "after_step"))
         self._finish()
 
-    def run_late(self, module: ModuleType, watched: Collection[str]) -> None:
-        """For a module that the script has imported after its first loop began. `watched` has the holders' labels."""
-        self._watched = watched
+    def run_late(self, module: ModuleType) -> None:
+        """For a module that the script has imported after its first loop began."""
+        self._is_late = True
         self._seen.update({id(one): one for one in (*self._known.objects(), *self._known.parts().values())})
-        self._visit(module, _Way(module.__name__, module.__name__, 0, Holder("", "")))
+        self._visit(module, _Way(module.__name__, module.__name__))
         self._finish()
 
     def _finish(self) -> None:
@@ -141,7 +136,9 @@ class Search:
             self._work()
         for slot, value in self.owners:
             slot.watch(value, self._look)
-            self._note_order(slot, value)
+            # A list of numbers is stored as it is.
+            if type(value) is list and 1 < len(value) <= _ORDER_MAX and type(value[0]) not in SCALARS:
+                slot.first_order = (ids_of(value), slot.stamp)
             if slot.traits.kind is Kind.CONTAINER and (tensors := tensors_in(value)):
                 slot.first_tensors = list(map(weakref.ref, tensors))
 
@@ -149,25 +146,26 @@ class Search:
         while self._queue:
             self._fill(*self._queue.popleft())
 
-    def _name_of(self, value: object, default: str) -> str:
-        return next((name for name, values in self._variables.items() if any(one is value for one in values)), default)
-
     def _add(self, entries: Entries, depth: int, is_listed: bool = True) -> None:
-        self.entries += [entries] * is_listed
-        self.by_label.setdefault(entries.holder.label, entries)
+        self._listed += [entries] * is_listed
+        self._by_label.setdefault(entries.holder.label, entries)
+        # Further imports may register their classes there, and a restart repeats those.
+        entries.holder.saves_itself |= self._is_late
         self._known.files.update(entries.holder.files)
+        if isinstance(entries.holder, holders.GlobalsHolder):
+            self._seen[id(entries.holder.find())] = entries
         self._queue.append((entries, depth))
 
     def _fill(self, entries: Entries, depth: int) -> None:
         holder = entries.holder
         values = holder.read() or {}
-        is_dict = isinstance(holder, holders.DictHolder)
+        is_dict = type(holder) is holders.DictHolder
         for at, (name, value) in enumerate(values.items()):
             entries.slots[name] = None
             if entries.follows(name, self._look.context):
                 slot = entries.slots[name] = Slot(entries, name, value, self._known.traits_of(value))
                 if is_dict:
-                    slot.alias = None if sealing.is_name(name) else _alias_of(name)
+                    slot.alias = _alias_of(name)
                     self._known.texts[f"{holder.label}#{at}"] = name
                     self._note_former(f"{holder.label}.", [name, f"#{at}"], slot.alias or name)
             elif type(name) is str and self._look.context.is_harmless(holder.path + holder.step_to(name)):
@@ -186,7 +184,7 @@ class Search:
         kind = traits.kind
         if id(value) in self._seen:
             if (entries := self._by_id.get(id(value))) is not None:
-                self.by_label.setdefault(way.label, entries)
+                self._by_label.setdefault(way.label, entries)
             if self._known.label_of(value) is not None and kind not in OWNED:
                 self._known.add(way.label, value, is_settled=False)
         elif kind is Kind.GENERATOR and self._adopt(way.label, value, way.parent.is_in_data):
@@ -203,17 +201,10 @@ class Search:
         if slot is not None:
             self._seen[id(value)] = value
             self._known.add_getter(way.label, id(value), slot.first_value)
-        if traits.kind is not Kind.CONTAINER:
-            self.owners += [] if slot is None else [(slot, value)]
-            return
-        length = traits.container.__len__(value)
+        length = traits.container.__len__(value) if traits.kind is Kind.CONTAINER else sys.maxsize
         pairs = holders.entries_of(value) if traits.container is dict and length <= ENTRIES_MAX else None
-        if (
-            slot is not None
-            and pairs is not None
-            and all(type(key) is str for key in pairs)
-            and way.depth <= _DEPTH_MAX
-        ):
+        is_holder = pairs is not None and all(type(key) is str for key in pairs) and way.depth <= _DEPTH_MAX
+        if slot is not None and is_holder:
             holder = holders.DictHolder(way.label, way.path, slot.first_value)
             self._inherit(holder, way.parent)
             holder.is_own = way.parent.is_own
@@ -227,7 +218,7 @@ class Search:
             for at, (key, item) in enumerate(list(items)):
                 step = f"[{key!r}]" if type(key) in (int, str) else f"[#{at}]"
                 if type(key) is str:
-                    former, step = [step, f"[#{at}]"], step if sealing.is_name(key) else f"[{_alias_of(key)}]"
+                    former, step = [step, f"[#{at}]"], f"[{_alias_of(key) or repr(key)}]"
                     self._note_former(way.label, former, step)
                 self._visit(item, way.inside(step))
 
@@ -244,7 +235,7 @@ class Search:
             holder = self._open(value, way, traits)
             holder.is_in_data = True
             holder.is_indivisible = False
-            holder.skipped = _Except(_LOADER_PARTS)
+            holder.only = _LOADER_PARTS
             # A loader with a state keeps that of its parts.
             for part in map(traits.attributes.of(value).get, _LOADER_PARTS if traits.has_state else ()):
                 if self._known.traits_of(part).has_state:
@@ -290,7 +281,7 @@ class Search:
         for layer in traits.attributes.of(module).get("_cluster_layers", ()):
             holder.skipped.update(layer.numbers)
         if variables.derives(traits.of, DistributedDataParallel):
-            holder.skipped = _Except({"module"})
+            holder.only = ("module",)
         elif not is_kept:
             holder.skipped.discard("training")
         if not is_kept or libraries.is_metric(module):
@@ -300,9 +291,9 @@ class Search:
             name in variables.members_of(b) for b in bases for name in _SAVING_METHODS
         )
 
-    def _add_kept_module(self, module: Any, label: str, path: str) -> None:
+    def _add_kept_module(self, module: Any, root: _Way) -> None:
         """Its parameters and buffers are kept, unlike its attributes."""
-        waiting = [(module, _Way(label, path, 0, Holder("", "")))]
+        waiting = [(module, root)]
         for part, way in waiting:
             if id(part) in self._by_id or part is None:
                 continue
@@ -353,9 +344,10 @@ class Search:
             for name, part in {"func": code.func, "args": code.args, "keywords": code.keywords}.items():
                 self._visit(part, way.inside(f".{name}"))
         elif type(code) is FunctionType and script.has_module(code.__globals__):
-            cells = {name: cell for name, cell in variables.cells_of(code).items() if self._is_new_cell(cell)}
-            if cells:
-                self._add_holder(holders.ClosureHolder(way.label, cells.copy), way, [variables.file_of(code)])
+            # Several functions may share a cell. One that is also a variable of a running function has two slots.
+            if cells := {name: cell for name, cell in variables.cells_of(code).items() if id(cell) not in self._seen}:
+                self._seen.update({id(cell): cell for cell in cells.values()})
+                self._add_holder(holders.ClosureHolder(way.label, cells), way, [variables.file_of(code)])
             self._enter_globals(code.__globals__, way)
         elif type(code) is ModuleType and script.has_module(vars(code)):
             self._enter_globals(vars(code), way)
@@ -373,7 +365,7 @@ class Search:
     def _enter_function(self, function: FunctionType, way: _Way) -> None:
         """What it wraps, its attributes and default arguments, and the modules that it imports."""
         script = self._known.script
-        cells = holders.ClosureHolder("", variables.cells_of(function).copy).read() or {}
+        cells = variables.contents_of(variables.cells_of(function))
         inner = [one for one in (vars(function).get("__wrapped__"), *cells.values()) if type(one) is FunctionType]
         for at, one in enumerate(inner):
             self._visit(one, way._replace(label=f"{way.label}.__wrapped__{at}", depth=way.depth + 1))
@@ -386,45 +378,30 @@ class Search:
             holder.is_indivisible = False
         if function not in own:
             return
-        defaults = {
-            name: CellType(value)
-            for name, value in variables.defaults_of(function).items()
-            if id(value) not in self._seen and self._may_change(value)
-        }
-        if defaults:
-            holder = holders.ClosureHolder(f"{way.label}.__defaults__", defaults.copy)
+        given = variables.defaults_of(function).items()
+        if defaults := {name: CellType(value) for name, value in given if self._is_new_state(value)}:
+            holder = holders.ClosureHolder(f"{way.label}.__defaults__", defaults)
             self._add_holder(holder, way, [variables.file_of(function)])
         for module in map(sys.modules.get, variables.names_in(function)):
             if type(module) is ModuleType and script.has_module(vars(module)):
                 self._enter_globals(vars(module), way)
 
-    def _may_change(self, value: object) -> bool:
+    def _is_new_state(self, value: object) -> bool:
         traits = self._known.traits_of(value)
-        return traits.is_own or (traits.kind in OWNED and traits.container not in (tuple, frozenset))
-
-    def _is_new_cell(self, cell: CellType) -> bool:
-        """Several functions may share it. One that is also a variable of a running function has two slots."""
-        is_new = id(cell) not in self._seen
-        self._seen[id(cell)] = cell
-        return is_new
+        may_change = traits.is_own or (traits.kind in OWNED and traits.container not in (tuple, frozenset))
+        return may_change and id(value) not in self._seen
 
     def _enter_globals(self, names: dict[str, Any], way: _Way) -> None:
         module = str(names.get("__name__"))
-        if id(names) not in self._seen and module not in self._watched:
-            self._seen[id(names)] = names
-            holder = holders.GlobalsHolder(module, module.rpartition(".")[2], names)
-            self._add_holder(holder, way._replace(parent=Holder("", "")), holder.files)
+        if id(names) not in self._seen and not (self._is_late and module in self._by_label):
+            self._objects_left -= 1
+            self._add(Entries(holders.GlobalsHolder(module.rpartition(".")[2], names)), way.depth)
 
     def _add_holder(self, holder: Holder, way: _Way, files: Sequence[str]) -> None:
         holder.files = files
         self._inherit(holder, way.parent)
         self._objects_left -= 1
         self._add(Entries(holder), way.depth)
-
-    def _note_order(self, slot: Slot, items: Any) -> None:
-        """A list of numbers is stored as it is."""
-        if type(items) is list and 1 < len(items) <= _ORDER_MAX and type(items[0]) not in SCALARS:
-            slot.first_order = (ids_of(items), slot.stamp)
 
 
 def tensors_in(container: Any, depth: int = 0) -> list[object] | None:
@@ -444,8 +421,8 @@ def ids_of(items: list[object]) -> np.ndarray:
     return np.frombuffer(memory.addresses_in(tuple(items)), np.int64)
 
 
-def _alias_of(key: str) -> str:
-    return "#x" + hashlib.blake2b(ascii(key).encode(), digest_size=6).hexdigest()
+def _alias_of(key: str) -> str | None:
+    return None if sealing.is_name(key) else "#x" + hashlib.blake2b(ascii(key).encode(), digest_size=6).hexdigest()
 
 
 def _claimed_parts(value: Any, traits: Traits) -> Iterable[object]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import functools
 import weakref
 from collections.abc import Collection, Mapping
 from typing import Any
@@ -11,7 +12,7 @@ from evershard._local_state.table import Stored
 from evershard._run.values import sealing
 from evershard._run.values.blobs import Block
 from evershard._run.values.decoding import ABSENT
-from evershard._run.values.encoding import Context, Record
+from evershard._run.values.encoding import Context, Record, dumps
 from evershard._run.values.holders import Holder, entries_of
 from evershard._run.values.kinds import OWNED, SCALARS, Kind, Traits
 from evershard._run.values.stamps import Stamp, Stamper
@@ -40,7 +41,7 @@ class Phase(enum.Enum):
 class Look:
     """One pass over all slots."""
 
-    def __init__(self, context: Context, phase: Phase = Phase.OTHER, epoch: Epoch = None):
+    def __init__(self, context: Context, phase: Phase = Phase.OTHER, epoch: Epoch = None, is_light: bool = False):
         self.context = context
         self.stamper = Stamper(context.known)
         self.phase = phase
@@ -48,7 +49,7 @@ class Look:
         #: Whether a tick stores its values, and whether their blocks get a chance to become blobs.
         self.is_commit = self.is_chance = False
         #: Whether it leaves out the deferred values. See deferral.py.
-        self.is_light = False
+        self.is_light = is_light
         #: Whether the preceding code has run for the first time, and a restart would run it with the same values.
         self.sees_settings = False
         #: The slots that differ from the first loop's start, with their values, and those changed since the last look.
@@ -108,10 +109,9 @@ class Slot:
     must_create = False
     blob: Stored | None = None
     blocks: dict[object, Block] | None = None
+    #: And these to rules.py.
     rules: Any = None
-    prefix = ""
-    is_of_process = False
-    is_clock_reading = False
+    is_of_process = is_clock_reading = False
 
     def __init__(self, owner: Entries, name: str, value: object, traits: Traits):
         self.owner = owner
@@ -132,6 +132,11 @@ class Slot:
     @property
     def title(self) -> str:
         return self.owner.holder.title or self.path
+
+    @functools.cached_property
+    def place(self) -> str:
+        """That of its entry."""
+        return dumps([self.owner.holder.label, self.alias or self.name, self.title])
 
     @property
     def cost(self) -> int:
@@ -220,7 +225,7 @@ class Slot:
         if look.phase is Phase.READING or look.phase is Phase.BODY:
             self.is_count &= type(value) is type(held) is int and 0 <= value - held <= 1
         is_flat = traits.kind is Kind.SCALAR or traits.kind is Kind.TEXT
-        is_equal = is_flat and traits is self.traits and held is not ABSENT and _are_equal(held, value)
+        is_equal = is_flat and traits is self.traits and are_equal(held, value)
         self.identity = id(value)
         self.traits = traits
         self.held = value if is_flat else ABSENT
@@ -269,34 +274,38 @@ class Entries:
         holder = self.holder
         if type(name) is not str or name.startswith(("__", "@", ".")) or name in holder.skipped:
             return False
-        return not context.is_harmless(holder.path + holder.step_to(name))
+        return (not holder.only or name in holder.only) and not context.is_harmless(holder.path + holder.step_to(name))
 
     def refresh(self, values: Mapping[str, Any], look: Look) -> None:
         ids = list(map(id, values.values()))
         names = list(values)
         if ids == self._ids and names == self._names and self.temporaries is self._known_temporaries:
             if self.is_stale:
-                self._list_active(values)
+                self.is_stale = False
+                followed = (slot for slot in self.slots.values() if slot is not None and slot.identity)
+                self._active = [slot for slot in followed if slot.is_changed or slot.is_watched or slot.entries]
             for active in self._active:
-                active.check(values[active.name], look)
+                active.check(values.get(active.name, ABSENT), look)
             return
         slots = self.slots
         temporaries = self.temporaries
         for name, value in values.items():
-            slot = slots.get(name, ABSENT)
-            if slot is None:
-                continue
-            if name in temporaries and (slot is ABSENT or not _lasts(slot, value)):
-                if slot is not ABSENT and slot.identity:
-                    slot.forget()
-                continue
-            if slot is ABSENT and (slot := self._add(name, look)) is None:
+            if name not in slots and name not in temporaries:
+                is_followed = self.follows(name, look.context)
+                slots[name] = Slot(self, name, ABSENT, look.context.known.traits_of(ABSENT)) if is_followed else None
+            if (slot := slots.get(name)) is None:
                 continue
             is_same = id(value) == slot.identity and type(value) is slot.traits.of
-            if slot.is_changed or slot.is_watched or slot.entries or not is_same:
+            # A library may still use the first object of a variable that the script does not read again.
+            if name in temporaries and (not is_same or slot.is_rebound or slot.traits.kind is Kind.ITERATOR):
+                slot.forget()
+            elif slot.is_changed or slot.is_watched or slot.entries or not is_same:
                 slot.check(value, look)
-        if names != self._names:
-            self._note_absent(values, look)
+        for slot in filter(None, map(slots.get, slots.keys() - values.keys())):
+            if self.holder.has_variables or slot.first_traits is None:
+                slot.forget()
+            else:
+                slot.check(ABSENT, look)
         self._ids = ids
         self._names = names
         self.is_stale = True
@@ -308,41 +317,16 @@ class Entries:
         names = list(values)
         if names != self._names:
             known = list(self.slots)
-            if len(names) > ENTRIES_MAX or not all(type(name) is str for name in names) or names[: len(known)] != known:
-                return False
-            if not all(map(sealing.is_name, names[len(known) :])):
+            has_grown = len(names) <= ENTRIES_MAX and set(map(type, names)) <= {str} and names[: len(known)] == known
+            if not (has_grown and all(map(sealing.is_name, names[len(known) :]))):
                 return False
         self.refresh(values, look)
         return True
 
-    def _add(self, name: str, look: Look) -> Slot | None:
-        is_followed = self.follows(name, look.context)
-        slot = Slot(self, name, ABSENT, look.context.known.traits_of(ABSENT)) if is_followed else None
-        self.slots[name] = slot
-        return slot
 
-    def _note_absent(self, values: Mapping[str, Any], look: Look) -> None:
-        for name, slot in self.slots.items():
-            if slot is not None and name not in values and slot.identity:
-                if self.holder.has_variables or slot.first_traits is None:
-                    slot.forget()
-                else:
-                    slot.check(ABSENT, look)
-
-    def _list_active(self, values: Mapping[str, Any]) -> None:
-        self.is_stale = False
-        followed = (slot for name, slot in self.slots.items() if slot is not None and slot.identity and name in values)
-        self._active = [slot for slot in followed if slot.is_changed or slot.is_watched or slot.entries]
-
-
-def _lasts(slot: Slot, value: object) -> bool:
-    """A library may still use the first object of a variable that the script does not read again."""
-    is_first = not slot.is_rebound and id(value) == slot.identity and type(value) is slot.traits.of
-    return is_first and slot.traits.kind is not Kind.ITERATOR
-
-
-def _are_equal(old: Any, new: Any) -> bool:
-    return old is new or ((type(new) in SCALARS or type(new) is str) and old == new)
+def are_equal(old: object, new: object) -> bool:
+    """Only numbers and texts are compared."""
+    return old is new or (type(old) is type(new) and (type(new) in SCALARS or type(new) is str) and old == new)
 
 
 def looks_chosen(value: object) -> bool:

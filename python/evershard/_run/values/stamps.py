@@ -9,18 +9,18 @@ from __future__ import annotations
 import collections
 import ctypes
 import dataclasses
-import hashlib
 import itertools
 import pickle
 import weakref
 import zlib
 from collections.abc import Collection, Iterable, Sequence
-from types import GeneratorType
+from types import GeneratorType, SimpleNamespace
 
 import numpy as np
 import torch
 
 from evershard._local_state import pages
+from evershard._local_state.digests import digest_of
 from evershard._local_state.frozen import checksums
 from evershard._local_state.written import Allocation
 from evershard._run.loaders.checksums import checksum
@@ -60,38 +60,27 @@ class Stamp:
 
 
 class Stamper:
-    """Serves one pass over the values, inside `variables.without_overrides`."""
+    """Serves one pass over the values."""
 
     def __init__(self, known: Known):
         self._known = known
         self.visit = next(_visits)
 
     def stamp(self, value: object) -> Stamp:
-        return _Walk(self._known, self.visit).stamp(value)
+        with variables.without_overrides():
+            return _Walk(self._known, self.visit).stamp(value)
 
     def key_of(self, items: tuple[object, ...]) -> object:
         """Equal only for the same objects with the same contents."""
         return _piece_of(items, self._known) or (self.stamp(items), memory.addresses_in(items))
 
 
-class _Hashing:
-    """The file to which a pickler writes."""
-
-    def __init__(self) -> None:
-        self.hash = hashlib.blake2b(digest_size=16)
-        self.size = 0
-
-    def write(self, data: bytes) -> None:
-        self.hash.update(data)
-        self.size += len(data)
-
-
 class _Walk(pickle.Pickler):
     """Makes one stamp."""
 
     def __init__(self, known: Known, visit: int):
-        self._file = _Hashing()
-        super().__init__(self._file, pickle.HIGHEST_PROTOCOL)
+        self._chunks: list[bytes] = []
+        super().__init__(SimpleNamespace(write=self._chunks.append), pickle.HIGHEST_PROTOCOL)
         self._known = known
         self._visit = visit
         self._held: list[object] = []
@@ -104,11 +93,11 @@ class _Walk(pickle.Pickler):
             if self._on_devices:
                 self._byte_cost += _DEVICE_COST
                 with private.no_dispatch():
-                    self._file.write("".join(checksums.checksums_of(self._on_devices)).encode())
+                    self._chunks.append("".join(checksums.checksums_of(self._on_devices)).encode())
         except OF_READING:
-            self._file.hash = hashlib.blake2b(b"%d" % id(value))
-        item_cost = self._item_cost + _PICKLED_COST * self._file.size
-        return Stamp(self._file.hash.digest(), self._held, item_cost, self._byte_cost)
+            self._chunks[:] = [b"%d" % id(value)]
+        item_cost = self._item_cost + _PICKLED_COST * sum(map(len, self._chunks))
+        return Stamp(digest_of(self._chunks), self._held, item_cost, self._byte_cost)
 
     def reducer_override(self, value: object) -> tuple[type, tuple[()], list[object]]:
         """The contents are the state of a tuple. That follows the memo's entry, so cycles end."""
@@ -158,23 +147,23 @@ class _Walk(pickle.Pickler):
         """Only its contents show a change through ``.data`` or NumPy."""
         is_dense = type(tensor) in PLAIN_TENSORS and tensor.layout == torch.strided
         if not is_dense or tensor.is_nested or tensor.is_quantized or tensor.is_meta:
-            return _version_of(tensor)
+            return variables.version_of(tensor)
         address = tensor.data_ptr()
         storage = tensor.untyped_storage()
         if address in self._known.memory or not (tensor.numel() and storage.nbytes()):
             return address, tuple(tensor.shape)
-        if (size := tensor.nbytes) < _SMALL_BYTES and tensor.is_cpu and tensor.is_contiguous() and storage.resizable():
-            data = ctypes.string_at(address, min(size, storage.nbytes()))
-            return (tuple(tensor.shape), tensor.stride(), tensor.element_size()), hash(data)
         form = (tuple(tensor.shape), tensor.stride(), tensor.element_size())
+        if (size := tensor.nbytes) < _SMALL_BYTES and tensor.is_cpu and tensor.is_contiguous() and storage.resizable():
+            return form, hash(ctypes.string_at(address, min(size, storage.nbytes())))
         if not tensor.is_cpu:
             self._on_devices += [tensor] if checksums.is_supported(tensor) else []
             self._byte_cost += tensor.nbytes // 4
-            return form, _version_of(tensor)
+            return form, variables.version_of(tensor)
         addresses = range(storage.data_ptr(), storage.data_ptr() + storage.nbytes())
         whole = Allocation(addresses, storage.resizable(), pages.may_guard(tensor), storage.is_shared())
         view = memory.span_of(address, form[0], [stride * form[2] for stride in form[1]], form[2])
-        return form, self._digest(whole, range(view.start, min(view.stop, addresses.stop))) or _version_of(tensor)
+        digest = self._digest(whole, range(view.start, min(view.stop, addresses.stop)))
+        return form, digest or variables.version_of(tensor)
 
     def _of_array(self, array: np.ndarray) -> object:
         if array.dtype.hasobject:
@@ -190,10 +179,6 @@ class _Walk(pickle.Pickler):
         # The kernel scans a guard's page table.
         self._byte_cost += size // 2 + len(view) // 4096
         return digest
-
-
-def _version_of(tensor: torch.Tensor) -> int:
-    return 0 if tensor.is_inference() else variables.version_of(tensor)
 
 
 def items_of(container: object, base: type) -> Sequence[Collection[object]]:

@@ -164,7 +164,7 @@ class Syntax:
             # Unlike ``count = 0``, ``count += 1`` is no constant.
             stated = value if update is None else ast.BinOp(target, update.op, value)
             self.assignments[key].append(_Assignment(stated, scope, target.lineno))
-            if any(_tests_absence(test, key, scope) for test in scope.tests) or _has_default(value, key, scope):
+            if _is_lazy(key, value, scope):
                 self.lazy.add(key)
             if any(key in _keys_in(test, scope) for test in scope.tests):
                 self.guards.add(key)
@@ -194,6 +194,9 @@ class Origins:
         sources = (one for key in reduced for one in self._assignments.get(key, ()))
         reduced |= {key for one in sources for key in _wrapped_in(one.value, one.scope)}
         self.summed = {key for key in reduced if any(_adds(one, key) for one in self._assignments.get(key, ()))}
+        self.loaded = {key for file in files for key in file.loaded}
+        reading = _reached(files, {"__getitem__", "__getitems__", "__iter__", "__next__"})
+        self.filled = {key for file in files for key, one in file.insertions if one.scope.function in reading}
         self._ending = {key for file in files for key in file.ending}
         threads = {name for file in files for name in file.threads if "batches" not in _reached(files, {name})}
         outside = _reached(files, threads | {name for name, _ in handlers})
@@ -305,20 +308,13 @@ def _reached(files: Collection[Syntax], functions: set[str]) -> set[str]:
 
 
 def _variables_of(function: ast.AST) -> set[str]:
-    names: set[str] = set()
-    shared: set[str] = set()
-    waiting = list(ast.iter_child_nodes(function))
-    while waiting:
-        node = waiting.pop()
-        if isinstance(node, (ast.Global, ast.Nonlocal)):
-            shared.update(node.names)
-        elif isinstance(node, ast.arg):
-            names.add(node.arg)
-        elif isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
-            names.add(node.id)
-        elif not isinstance(node, _FUNCTIONS):
-            waiting += ast.iter_child_nodes(node)
-    return names - shared
+    nodes = list(ast.iter_child_nodes(function))
+    for node in nodes:
+        nodes += () if isinstance(node, _FUNCTIONS) else ast.iter_child_nodes(node)
+    arguments = {node.arg for node in nodes if isinstance(node, ast.arg)}
+    assigned = {node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
+    shared = {name for node in nodes if isinstance(node, (ast.Global, ast.Nonlocal)) for name in node.names}
+    return (arguments | assigned) - shared
 
 
 def _key_of(node: ast.AST, scope: _Scope) -> Key | None:
@@ -335,19 +331,12 @@ def _keys_in(test: ast.AST, scope: _Scope) -> Iterator[Key]:
     return filter(None, (_key_of(node, scope) for node in ast.walk(test)))
 
 
-def _tests_absence(test: ast.expr, key: Key, scope: _Scope) -> bool:
-    for node in ast.walk(test):
-        is_none = isinstance(node, ast.Compare) and isinstance(node.ops[0], ast.Is)
-        tested = getattr(node, "left", None) if is_none else getattr(node, "operand", None)
-        if tested is not None and _key_of(tested, scope) == key:
-            return True
-        if isinstance(node, ast.Constant) and node.value == key[1]:
-            return True
-    return False
-
-
-def _has_default(value: ast.expr, key: Key, scope: _Scope) -> bool:
-    """As in ``x = x or make()``."""
-    if isinstance(value, ast.IfExp):
-        return _tests_absence(value.test, key, scope)
-    return isinstance(value, ast.BoolOp) and _key_of(value.values[0], scope) == key
+def _is_lazy(key: Key, value: ast.expr, scope: _Scope) -> bool:
+    """Whether a test for None, for falsehood or for its name decides this assignment, as in ``x = x or make()``."""
+    tests = [*scope.tests, *([value.test] if isinstance(value, ast.IfExp) else [])]
+    nodes = [node for test in tests for node in ast.walk(test)]
+    tested = [node.left for node in nodes if isinstance(node, ast.Compare) and isinstance(node.ops[0], ast.Is)]
+    tested += [node.operand for node in nodes if isinstance(node, ast.UnaryOp)]
+    tested += value.values[:1] if isinstance(value, ast.BoolOp) else []
+    is_named = any(isinstance(node, ast.Constant) and node.value == key[1] for node in nodes)
+    return is_named or any(_key_of(node, scope) == key for node in tested)

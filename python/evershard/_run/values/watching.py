@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import collections
+import contextlib
 import re
 import zlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
@@ -11,35 +12,29 @@ from types import ModuleType
 from evershard._run.values import holders, syntax
 from evershard._run.values.encoding import Context
 from evershard._run.values.rules import Judge
-from evershard._run.values.search import Scope, Search
+from evershard._run.values.search import Adopt, Scope, Search
 from evershard._run.values.slots import Entries, Look, Phase, Slot
 from evershard._torch.compat import liveness, variables
 
 
-def check_option(harmless: object) -> None:
-    if not isinstance(harmless, (list, tuple, set)) or not all(isinstance(name, str) for name in harmless):
-        raise TypeError(f"harmless= takes a list of names, such as ['budget', 'model.cache'], not {harmless!r}")
-
-
 def matcher_of(harmless: Collection[str]) -> Callable[[str], bool]:
     """A name also covers the parts of its value."""
-    if not harmless:
-        return lambda name: False
     pattern = re.compile("|".join(re.escape(name).replace(r"\*", ".*") + r"($|[.\[])" for name in harmless))
-    return lambda name: pattern.match(name) is not None
+    return lambda name: bool(harmless and pattern.match(name))
 
 
 class Watcher:
-    """`thread` runs the script."""
+    """That of one start."""
 
-    def __init__(self, context: Context, thread: int):
+    def __init__(self, context: Context, judge: Judge):
         self._context = context
         self._script = context.known.script
-        self.thread = thread
-        self.judge = Judge(context.known)
+        #: The one that runs the script.
+        self.thread = 0
+        self.judge = judge
         #: Those of the search, without the frames.
         self.others: list[Entries] = []
-        self.frames: dict[str, Entries] = {}
+        self._frames: dict[str, Entries] = {}
         self.by_label: dict[str, Entries] = {}
         #: The functions whose variables no look can see.
         self.unreadable: list[str] = []
@@ -50,34 +45,23 @@ class Watcher:
         self._temporaries: dict[tuple[object, ...], frozenset[str]] = {}
 
     def search(
-        self,
-        scope: Scope,
-        kept: Mapping[str, object],
-        functions: Iterable[object],
-        adopt: Callable[[str, object, bool], bool],
-    ) -> Search:
-        search = Search(Look(self._context), scope, adopt)
+        self, scope: Scope, kept: Mapping[str, object], functions: Iterable[object], adopt: Adopt
+    ) -> list[tuple[Slot, object]]:
+        """Returns `Search.owners`."""
+        search = Search(Look(self._context), self.by_label, self.others, scope, adopt)
         for names in {id(call.globals): call.globals for call in self._script.calls(self.thread)}.values():
-            self._globals[id(names)] = Entries(holders.GlobalsHolder(str(names.get("__name__")), "", names))
-        self.attach()
-        with variables.without_overrides():
+            self._globals[id(names)] = Entries(holders.GlobalsHolder("", names))
+        with self.attached(), variables.without_overrides():
             search.run([*self._running, *self._globals.values()], kept, functions)
-        self.others = [entries for entries in search.entries if not isinstance(entries.holder, holders.FrameHolder)]
-        self.by_label.update(search.by_label)
-        return search
+        return search.owners
 
     def add_module(self, module: ModuleType) -> None:
-        search = Search(Look(self._context), Scope(), adopt=lambda *_: False)
         with variables.without_overrides():
-            search.run_late(module, self.by_label)
-        for entries in search.by_label.values():
-            # Further imports may register their classes here, and a restart repeats those.
-            entries.holder.saves_itself = True
-        self.others = [*self.others, *search.entries]
-        self.by_label.update({label: one for label, one in search.by_label.items() if label not in self.by_label})
+            Search(Look(self._context), self.by_label, self.others, Scope(), adopt=lambda *_: False).run_late(module)
 
-    def attach(self, phase: Phase | None = None, begins_loop: bool = False) -> None:
-        """Finds the running functions, until `detach`. With a `phase`, it also finds their temporaries."""
+    @contextlib.contextmanager
+    def attached(self, phase: Phase | None = None, begins_loop: bool = False) -> Iterator[None]:
+        """Makes the variables of the running functions readable. With a `phase`, it also finds their temporaries."""
         calls = self._script.calls(self.thread)
         self.sites = tuple([call.site for call in calls])
         self._running = []
@@ -86,27 +70,27 @@ class Watcher:
             if call.has_locals:
                 depths[call.function] += 1
                 label = f"{call.function}({depths[call.function]})"
-                entries = self.frames.get(label) or self._add_frame(label, call)
+                entries = self._frames.get(label) or self._add_frame(label, call)
                 entries.holder.call = call  # type: ignore[attr-defined]
                 self._running.insert(0, entries)
             elif (found := self._globals.get(id(call.globals))) is not None:
                 entries = found
-                self.judge.files.add(call.file)
             else:
                 continue
+            self.judge.files.add(call.file)
             if phase is not None:
                 self._find_temporaries(entries, call, phase, begins_loop)
-
-    def detach(self) -> None:
-        for entries in self._running:
-            entries.holder.call = None  # type: ignore[attr-defined]
+        try:
+            yield
+        finally:
+            for entries in self._running:
+                entries.holder.call = None  # type: ignore[attr-defined]
 
     def look(self, look: Look) -> None:
-        """Follows `attach`."""
-        with variables.without_overrides():
-            for entries in (*self._running, *self.others):
-                if (values := entries.holder.read()) is not None:
-                    entries.refresh(values, look)
+        """Inside `attached`."""
+        for entries in (*self._running, *self.others):
+            if (values := entries.holder.read()) is not None:
+                entries.refresh(values, look)
         self.judge.after_look(look)
 
     def source(self) -> int:
@@ -117,7 +101,7 @@ class Watcher:
 
     def returned(self) -> Iterator[Slot | None]:
         """The slots of the functions that are not running."""
-        return (slot for one in self.frames.values() if one not in self._running for slot in one.slots.values())
+        return (slot for one in self._frames.values() if one not in self._running for slot in one.slots.values())
 
     def drop(self, value: object) -> None:
         """Something else keeps this object from now on."""
@@ -132,14 +116,13 @@ class Watcher:
         return [slot for entries in (*self._running, *self.others) for slot in entries.slots.values() if slot]
 
     def _add_frame(self, label: str, call: variables.Call) -> Entries:
-        holder = holders.FrameHolder(label, "")
+        holder = holders.FrameHolder(label)
         holder.scopes = (call.function, "")
         holder.files = [call.file]
-        self.judge.files.add(call.file)
         self._context.known.files.update(holder.files)
         if not variables.is_readable(call.frame) and not self._context.is_harmless(call.function):
             self.unreadable.append(call.function)
-        entries = self.frames[label] = self.by_label[label] = Entries(holder)
+        entries = self._frames[label] = self.by_label[label] = Entries(holder)
         return entries
 
     def _find_temporaries(self, entries: Entries, call: variables.Call, phase: Phase, begins_loop: bool) -> None:

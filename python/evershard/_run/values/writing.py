@@ -21,11 +21,11 @@ from evershard._run.values.kinds import SCALARS, Kind
 from evershard._run.values.records import Entry, Flag
 from evershard._run.values.rules import Judge
 from evershard._run.values.sealing import Lost
-from evershard._run.values.slots import Entries, Slot
+from evershard._run.values.slots import Entries, Slot, are_equal
 from evershard._torch.compat.reductions import Unsupported
 
 #: What a restart only verifies.
-_VERIFIED = ("other", "checked", "iterator")
+_VERIFIED = ('["other"', '["checked"', '["iterator"')
 _KEEPS_OBJECT = Flag.FIRST_OBJECT | Flag.SAME_IN_LOOP
 
 
@@ -59,14 +59,14 @@ class Writer:
         #: The slots that the code before a loop has changed in this start.
         self.set_again: set[Slot] = set()
         self.linker = Linker()
-        #: The label of a holder that gets nothing.
-        self.excluded: str | None = None
+        #: The labels of the holders that get nothing.
+        self.excluded: set[str | None] = set()
         #: Whether the script's source, and the type of its model's device, differ from those of the stored state.
         self.is_edited = self.has_moved = False
 
     def wants(self, entry: Entry) -> bool:
         label, _, title = entry.names
-        return not self._context.is_harmless(title) and label != self.excluded
+        return not self._context.is_harmless(title) and label not in self.excluded
 
     def slot_of(self, entry: Entry) -> Slot | None:
         place = self.place_of(entry)
@@ -99,12 +99,11 @@ class Writer:
                 reason = str(error) if isinstance(error, (Lost, Unsupported)) else f"writing it raises {error!r}"
                 outcome.lost.extend([] if entry.flags & Flag.OPTIONAL else [Failure(entry, reason)])
                 continue
-            is_equal = (
-                type(value) is type(current) and (type(value) in SCALARS or type(value) is str) and value == current
-            )
-            is_verified = any(entry.record.tree.startswith(f'["{kind}"') for kind in _VERIFIED)
-            written = Written(entries, name, entry, is_new=not (is_equal or is_verified))
-            if value is current or is_equal:
+            is_equal = are_equal(value, current)
+            is_filled = type(value) not in SCALARS and type(value) is not str
+            is_new = (is_filled or not is_equal) and not entry.record.tree.startswith(_VERIFIED)
+            written = Written(entries, name, entry, is_new)
+            if is_equal:
                 outcome.written.append(written)
             else:
                 bindings.append((written, value))
@@ -175,9 +174,7 @@ class Writer:
         if kind != "order":
             return Decoder(self._context, record, self.linker, device).decode(tree, current)
         stored = np.frombuffer(record.data, "<i4")
-        has_order = slot is not None and slot.first_order is not None and type(current) is list
-        present = records.order_of(slot, current) if slot is not None and has_order else None
-        if present is None or len(present) != len(stored):
+        if (present := records.order_of(slot, current)) is None or len(present) != len(stored):
             raise Lost("the list has other items than before")
         current[:] = [current[at] for at in np.argsort(present)[stored].tolist()]
         return self.linker.link(current, current)

@@ -48,7 +48,6 @@ members_of = vars(type)["__dict__"].__get__
 _is_base_of: Callable[[object, type], bool] = vars(type)["__subclasscheck__"]
 module_name_of = vars(type)["__module__"].__get__
 qualified_name_of = vars(type)["__qualname__"].__get__
-version_of: Callable[[torch.Tensor], int] = torch.Tensor._version.__get__
 without_overrides = torch._C.DisableTorchFunction
 
 
@@ -222,6 +221,15 @@ def cells_of(function: FunctionType) -> dict[str, CellType]:
     return dict(zip(function.__code__.co_freevars, function.__closure__ or ()))
 
 
+def contents_of(cells: Mapping[str, CellType]) -> dict[str, object]:
+    """Without the variables that are not assigned."""
+    found = {}
+    for name, cell in cells.items():
+        with contextlib.suppress(ValueError):
+            found[name] = cell.cell_contents
+    return found
+
+
 def defaults_of(function: FunctionType) -> dict[str, object]:
     names = function.__code__.co_varnames[: function.__code__.co_argcount]
     return dict(zip(reversed(names), reversed(function.__defaults__ or ())), **(function.__kwdefaults__ or {}))
@@ -230,6 +238,10 @@ def defaults_of(function: FunctionType) -> dict[str, object]:
 def names_in(function: FunctionType) -> tuple[str, ...]:
     """The globals, attributes, imports and outer variables that it mentions."""
     return function.__code__.co_names + function.__code__.co_freevars
+
+
+def version_of(tensor: torch.Tensor) -> int:
+    return 0 if tensor.is_inference() else int(torch.Tensor._version.__get__(tensor))
 
 
 def is_view_of_parameter(tensor: torch.Tensor) -> bool:
