@@ -29,6 +29,8 @@ nav:
       - guide/optimizers.md
       - guide/training-modes.md
       - guide/serving.md
+      - guide/releases.md
+      - guide/forgetting.md
       - guide/import-export.md
   - Launch:
       - guide/long-run.md
