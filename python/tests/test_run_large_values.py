@@ -152,16 +152,16 @@ def test_only_commits_compare_a_large_dict_and_they_send_only_changed_blocks(tea
     def putting(table, rank, parts, skips_present):
         sizes.append(sum(map(len, parts.values()))), put(table, rank, parts, skips_present)
 
-    def splitting(items, length):
-        passes.update([len(items) >= MANY // 2])
-        return split(items, length)
+    def splitting(container, base):
+        passes.update([len(container) == MANY])
+        return split(container, base)
 
-    put, split, sizes, passes = StateTable.put_all, stamps.pieces_of, [], collections.Counter()
-    monkeypatch.setattr(StateTable, "put_all", putting), monkeypatch.setattr(stamps, "pieces_of", splitting)
+    put, split, sizes, passes = StateTable.put_all, stamps.items_of, [], collections.Counter()
+    monkeypatch.setattr(StateTable, "put_all", putting), monkeypatch.setattr(stamps, "items_of", splitting)
     monkeypatch.setattr(spans.Spans, "is_due", lambda spans, steps: steps >= 8)
     assert train(team, tmp_path, "run", script, harmless=["sizes", "passes"]) > 0
     assert sizes[0] > 15 * MANY and sizes[1:] and max(sizes[1:]) < 13_000
-    assert passes[True] < len(IDS), "each pass splits the keys and the values"
+    assert 0 < passes[True] < len(IDS) // 2
 
 
 def test_a_span_lasts_far_longer_than_its_comparison(monkeypatch):

@@ -260,7 +260,8 @@ class Encoder:
 
     def _pieces(self, blocks: Blocks, items: list[object], length: int) -> Iterator[object]:
         """Only those that differ from all earlier ones are encoded."""
-        for some in stamps.pieces_of(items[: len(items) - len(items) % length], length):
+        for end in range(length, len(items) + 1, length):
+            some = tuple(items[end - length : end])
             block = blocks.of((blocks.stamper.key_of(some), self._is_key))
             if not isinstance(inner := block.content, Record):
                 encoder = Encoder(self._context, self._name, self._limit - self._weight, self._must_create)

@@ -13,7 +13,7 @@ import itertools
 import pickle
 import weakref
 import zlib
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Sequence
 from types import GeneratorType, SimpleNamespace
 
 import numpy as np
@@ -136,11 +136,15 @@ class _Walk(pickle.Pickler):
         if len(items) < PIECE_ITEMS:
             return list(items)
         found: list[object] = []
-        for some in pieces_of(items, PIECE_ITEMS):
-            piece = _piece_of(some, self._known)
+        # Another thread may change the container. A slice of the copy would touch each item twice more.
+        copy = tuple(items)
+        addresses = memory.addresses_in(copy)
+        self._item_cost += _ITEM_COST * len(copy)
+        for start in range(0, len(copy), PIECE_ITEMS):
+            end = start + PIECE_ITEMS
+            piece = _pieces.get(addresses[8 * start : 8 * end]) or _piece_of(copy[start:end], self._known)
             self._held.append(piece)
-            self._item_cost += _ITEM_COST * len(some)
-            found.append(some if piece is None else id(piece))
+            found.append(copy[start:end] if piece is None else id(piece))
         return found
 
     def _of_tensor(self, tensor: torch.Tensor) -> object:
@@ -188,12 +192,6 @@ def items_of(container: object, base: type) -> Sequence[Collection[object]]:
     if type(container) is collections.OrderedDict:
         return container.keys(), container.values()
     return dict.keys(container), dict.values(container)
-
-
-def pieces_of(items: Iterable[object], length: int) -> Iterable[tuple[object, ...]]:
-    """Of a copy, because another thread may change the container."""
-    copy = tuple(items)
-    return (copy[start : start + length] for start in range(0, len(copy), length))
 
 
 def _piece_of(items: tuple[object, ...], known: Known) -> _Piece | None:
