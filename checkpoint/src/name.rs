@@ -3,6 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
+use evershard_proto::namespace::{DISCARDED, split};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// Characters of a name.
@@ -22,6 +23,13 @@ pub struct CheckpointName(String);
 pub struct BadName {
     /// What it says, or how it begins.
     pub found: String,
+}
+
+/// Whether Evershard keeps the table of this stored name for itself. Users see such a table only if they ask for it.
+#[must_use]
+pub fn is_internal(table: &str) -> bool {
+    let (namespace, name) = split(table);
+    namespace == DISCARDED || name.starts_with("evershard.")
 }
 
 impl CheckpointName {

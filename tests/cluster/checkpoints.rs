@@ -145,11 +145,10 @@ async fn two_checkpoints_differ_in_what_was_done_between_them() {
     place.create(&cluster, 1, "b").await.unwrap();
     let (a, same, b) = (place.content("a").await, place.content("same").await, place.content("b").await);
     let side = |content| Side { target: &place.target, content };
-    let found = diff_table(side(&a), side(&same), "items", |_| ()).await.unwrap();
-    assert!(found.is_same() && found.rows == Compared::SameFiles, "{found:?}");
-    let found = diff_table(side(&a), side(&b), "items", |_| ()).await.unwrap();
-    assert_eq!((found.added(), found.removed(), found.changed()), (Some(7), Some(3), Some(20)));
-    let Compared::Rows(rows) = found.rows else { panic!("row by row") };
+    let found = diff_table(side(&a), side(&same), ["items"; 2], 1, &mut || ()).await.unwrap();
+    assert!(found.rows.is_same() && found.compared == Compared::SameFiles, "{found:?}");
+    let rows = diff_table(side(&a), side(&b), ["items"; 2], 1, &mut || ()).await.unwrap().rows;
+    assert_eq!((rows.added, rows.removed, rows.changed), (7, 3, 20));
     assert_eq!(rows.weights.map(|at| (at.difference, at.id)), Some((2.0, 12)));
 }
 

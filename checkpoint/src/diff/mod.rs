@@ -1,26 +1,57 @@
-//! What differs between two checkpoints: tables, definitions, and rows, by a merge of both streams of rows.
+//! What differs between two versions of a model: the rows of its tables, matched by id, and its dense [`layers`].
 //!
-//! A table walks: its entries in both manifests -> are its files the same? then nobody reads them -> both streams of rows, in ascending
-//! order of keys, side by side (`rows`).
+//! Ids are hashed with their table's number, which a rewind, a fork or a wider table changes. The first version is then sorted
+//! into the order of the second (`reorder`). Both streams are merged (`rows`), and each pair of rows is measured (`measure`).
 //!
 //! Invariants:
-//! - memory is bounded by what two readers take: no row is kept;
-//! - rows are the same when everything is that a digest takes in: weights, optimizer state, steps, notes, and any NaN is every NaN.
-//!   Versions do not count: they differ between groups that hold the same rows;
-//! - a checkpoint need not be of the cluster that the other is of. But a table must have the same number in both, since ids are
-//!   hashed with it: otherwise the streams are in orders that have nothing to do with each other, and it says so.
+//! - memory does not grow with a table: beyond a fixed size, rows wait in temporary files;
+//! - rows are the same if everything in a digest is: weights, optimizer state, steps and notes. Any NaN equals every NaN.
+//!   Versions do not count, because they differ between groups that hold the same rows;
+//! - norms and distances leave out values that are not finite, which are counted instead.
 //!
-//! Not here: what fields of definitions mean (`evershardctl checkpoint diff`).
+//! Not here: what fields of definitions mean, and what is unusual (`evershardctl checkpoint diff`).
 
-pub(crate) mod rows;
+mod histogram;
+pub mod layers;
+mod measure;
+mod reorder;
+mod rows;
+mod scratch;
 #[cfg(test)]
 mod tests;
+mod top;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
 
-use crate::manifest::{Content, FileEntry, TableEntry};
+use crate::manifest::{Content, FileEntry, ShardEntry, TableEntry};
+use crate::reader::{Selection, TableRows};
 use crate::target::{Target, TargetError};
-pub use rows::{Farthest, RowsDiff};
+pub use histogram::Histogram;
+pub use measure::{Farthest, Moved, RowsDiff, Summary};
+use reorder::{Limits, Reordered};
+use rows::Source;
+pub use top::Top;
+
+/// Why two versions could not be compared.
+#[derive(Debug, thiserror::Error)]
+pub enum DiffError {
+    /// A file is missing, corrupt, or contradicts its manifest; or a store fails.
+    #[error(transparent)]
+    Target(#[from] TargetError),
+    /// Rows could not be set aside.
+    #[error(
+        "cannot use a temporary file in {}: {source}. Set TMPDIR to a directory with space for the largest table",
+        directory.display()
+    )]
+    Scratch {
+        /// Where the file is.
+        directory: PathBuf,
+        /// What the system said.
+        source: io::Error,
+    },
+}
 
 /// A checkpoint that is compared.
 #[derive(Debug, Clone, Copy)]
@@ -32,126 +63,116 @@ pub struct Side<'a> {
 }
 
 /// A table of one checkpoint or both.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone)]
 pub struct TableDiff {
-    /// Its name.
-    pub name: String,
     /// As the first checkpoint has it.
     pub a: Option<TableEntry>,
     /// As the second checkpoint has it.
     pub b: Option<TableEntry>,
+    /// What was read.
+    pub compared: Compared,
     /// Its rows.
-    pub rows: Compared,
+    pub rows: RowsDiff,
 }
 
 /// How rows were compared.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Compared {
     /// One of the checkpoints does not have the table: all rows of the other were added or removed.
     OneSide,
-    /// Both have the same files of it, so the same rows. Nothing was read.
+    /// Both have the same files of it, which were read once.
     SameFiles,
     /// Row by row.
-    Rows(RowsDiff),
-    /// Not at all: the table has another number in each, so its ids are hashed otherwise.
-    Numbers,
+    Rows,
 }
 
-impl TableDiff {
-    /// Whether rows and definitions are the same.
+impl<'a> Side<'a> {
+    /// The table of this name.
     #[must_use]
-    pub fn is_same(&self) -> bool {
-        let same_rows = match &self.rows {
-            Compared::SameFiles => true,
-            Compared::Rows(rows) => rows.is_same(),
-            Compared::OneSide | Compared::Numbers => false,
-        };
-        same_rows && self.same_definition()
+    pub fn table(self, name: &str) -> Option<&'a TableEntry> {
+        self.content.tables.iter().find(|table| table.name == name)
     }
 
-    /// Whether both have it, with the same definition. How often that was changed does not matter.
+    /// The size of a table's files.
     #[must_use]
-    pub fn same_definition(&self) -> bool {
-        matches!((&self.a, &self.b), (Some(a), Some(b)) if a.definition == b.definition)
+    pub fn bytes_of(self, table: &TableEntry) -> u64 {
+        let links = self.content.shards.iter().flat_map(|shard| &shard.links);
+        let runs = links.flat_map(|link| &link.runs).filter(|run| run.table == table.number);
+        runs.map(|run| run.bytes).sum()
     }
 
-    /// Rows of `b` that `a` does not have; `None`: not known.
+    /// A table's rows and counting records, with f32 weights.
     #[must_use]
-    pub fn added(&self) -> Option<u64> {
-        self.count(|rows| rows.added, self.b.as_ref())
+    pub fn rows(self, table: &TableEntry) -> TableRows {
+        TableRows::new(self.target, self.content, table.number, Selection::all()).widened(self.content)
     }
 
-    /// Rows of `a` that `b` does not have; `None`: not known.
-    #[must_use]
-    pub fn removed(&self) -> Option<u64> {
-        self.count(|rows| rows.removed, self.a.as_ref())
-    }
-
-    /// Rows of both that are not the same; `None`: not known.
-    #[must_use]
-    pub fn changed(&self) -> Option<u64> {
-        self.count(|rows| rows.changed, None)
-    }
-
-    fn count(&self, of: impl Fn(&RowsDiff) -> u64, alone: Option<&TableEntry>) -> Option<u64> {
-        match &self.rows {
-            Compared::OneSide => Some(alone.map_or(0, |entry| entry.rows)),
-            Compared::SameFiles => Some(0),
-            Compared::Rows(rows) => Some(of(rows)),
-            Compared::Numbers => None,
-        }
+    fn source(self, table: Option<&TableEntry>) -> Source {
+        table.map_or(Source::Nothing, |table| Source::stored(self.rows(table)))
     }
 }
 
-fn entry<'a>(content: &'a Content, name: &str) -> Option<&'a TableEntry> {
-    content.tables.iter().find(|table| table.name == name)
-}
-
-/// The names of all tables of both, in ascending order.
+/// Bytes of files that comparing a table reads. It has the first name in `a`, and the second in `b`.
 #[must_use]
-pub fn table_names(a: &Content, b: &Content) -> Vec<String> {
-    let names: BTreeSet<&String> = a.tables.iter().chain(&b.tables).map(|table| &table.name).collect();
-    names.into_iter().cloned().collect()
+pub fn bytes_to_read(a: Side<'_>, b: Side<'_>, names: [&str; 2]) -> u64 {
+    let first = a.table(names[0]).map_or(0, |table| a.bytes_of(table));
+    let second = b.table(names[1]).map_or(0, |table| b.bytes_of(table));
+    if compared(a, b, names) == Compared::SameFiles { first } else { first + second }
 }
 
-/// Bytes of files that comparing these tables reads, over both checkpoints.
-#[must_use]
-pub fn bytes_to_read(a: Side<'_>, b: Side<'_>, names: &[String]) -> u64 {
-    let of = |side: Side<'_>, name: &String| {
-        let number = entry(side.content, name).map(|entry| entry.number);
-        let links = side.content.shards.iter().flat_map(|shard| &shard.links);
-        let runs = links.flat_map(|link| &link.runs).filter(|run| Some(run.table) == number);
-        runs.map(|run| run.bytes).sum::<u64>()
-    };
-    let is_read = |name: &&String| {
-        let (a, b) = (entry(a.content, name), entry(b.content, name));
-        matches!((a, b), (Some(one), Some(other)) if one.number == other.number)
-    };
-    let is_read_of = |name: &&String| {
-        is_read(name)
-            && entry(a.content, name).is_some_and(|entry| !same_files(a.content, b.content, entry.number))
-    };
-    names.iter().filter(is_read_of).map(|name| of(a, name) + of(b, name)).sum()
-}
-
-/// Compares a table, and tells now and then how many rows were looked at.
+/// Compares a table that has the first name in `a`, and the second in `b`. Each list of ids in the result has at most `top`
+/// entries. It calls `progress` after each batch of rows.
 ///
 /// # Errors
-/// A file is missing, damaged, or contradicts its manifest; or a store fails.
+/// See [`DiffError`].
 pub async fn diff_table(
     a: Side<'_>,
     b: Side<'_>,
-    name: &str,
-    tell: impl FnMut(u64),
-) -> Result<TableDiff, TargetError> {
-    let (one, other) = (entry(a.content, name), entry(b.content, name));
-    let rows = match (one, other) {
-        (Some(one), Some(other)) if one.number != other.number => Compared::Numbers,
-        (Some(one), Some(_)) if same_files(a.content, b.content, one.number) => Compared::SameFiles,
-        (Some(one), Some(_)) => Compared::Rows(rows::diff(a, b, one.number, tell).await?),
-        _ => Compared::OneSide,
+    names: [&str; 2],
+    top: usize,
+    progress: &mut dyn FnMut(),
+) -> Result<TableDiff, DiffError> {
+    diff_within(Limits::DEFAULT, [a, b], names, top, progress).await
+}
+
+async fn diff_within(
+    limits: Limits,
+    [a, b]: [Side<'_>; 2],
+    names: [&str; 2],
+    top: usize,
+    progress: &mut dyn FnMut(),
+) -> Result<TableDiff, DiffError> {
+    let first = a.table(names[0]);
+    let second = b.table(names[1]);
+    let compared = compared(a, b, names);
+    // The keys of both streams are those of this table.
+    let number = second.or(first).map_or(0, |table| table.number);
+    let mut found = RowsDiff::new(top);
+    let ones = match first {
+        Some(table) if table.number != number => {
+            let numbers = [table.number, number];
+            Source::Reordered(
+                Reordered::read(a.rows(table), numbers, a.bytes_of(table), limits, progress).await?,
+            )
+        }
+        table => a.source(table),
     };
-    Ok(TableDiff { name: name.to_owned(), a: one.cloned(), b: other.cloned(), rows })
+    if compared == Compared::SameFiles {
+        rows::measure_once(ones, number, &mut found, progress).await?;
+    } else {
+        rows::merge(ones, b.source(second), number, &mut found, progress).await?;
+    }
+    Ok(TableDiff { a: first.cloned(), b: second.cloned(), compared, rows: found })
+}
+
+fn compared(a: Side<'_>, b: Side<'_>, names: [&str; 2]) -> Compared {
+    let Some((one, other)) = a.table(names[0]).zip(b.table(names[1])) else { return Compared::OneSide };
+    let is_same = one.number == other.number
+        && a.content.forgotten.hidden_in(one.number) == b.content.forgotten.hidden_in(one.number)
+        && one.digest == other.digest
+        && a.content.half_of(one.number) == b.content.half_of(one.number)
+        && files_of(a.content, one.number) == files_of(b.content, one.number);
+    if is_same { Compared::SameFiles } else { Compared::Rows }
 }
 
 /// What a table has of one link of a shard: its files, and the floor that it was cleared at.
@@ -159,7 +180,7 @@ type LinkFiles = (Vec<FileEntry>, Option<u64>);
 
 /// By shard, which files a table has: links that say nothing of it left out.
 fn files_of(content: &Content, table: u32) -> Vec<(u64, Vec<LinkFiles>)> {
-    let shard = |shard: &crate::manifest::ShardEntry| {
+    let shard = |shard: &ShardEntry| {
         let links = shard.links.iter().map(|link| {
             let runs = link.runs.iter().filter(|run| run.table == table);
             let runs: BTreeMap<_, _> = runs.map(|run| (run.hash, run.file())).collect();
@@ -168,8 +189,4 @@ fn files_of(content: &Content, table: u32) -> Vec<(u64, Vec<LinkFiles>)> {
         (shard.first_key, links.filter(|(runs, floor)| !runs.is_empty() || floor.is_some()).collect())
     };
     content.shards.iter().map(shard).collect()
-}
-
-fn same_files(a: &Content, b: &Content, table: u32) -> bool {
-    files_of(a, table) == files_of(b, table)
 }

@@ -4,9 +4,9 @@
 
 use evershard_proto::key::id_of;
 
+use super::stream::Rows;
 use super::{ExportError, Source};
 use crate::diff::Side;
-use crate::diff::rows::Rows;
 use crate::manifest::Content;
 use crate::reader::{Batch, BatchRow, Position, Selection, TableRows};
 

@@ -29,6 +29,7 @@ mod plan;
 mod regions;
 mod rows;
 mod safetensors;
+mod stream;
 #[cfg(test)]
 pub(crate) mod tests;
 

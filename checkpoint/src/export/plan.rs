@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use evershard_proto::limits::DIM_MAX;
-use evershard_proto::namespace::{DISCARDED, split};
 use evershard_proto::slots::{Slot, slots_of};
 use evershard_proto::tensor::TensorLayout;
 use evershard_proto::v1::{IdType, TableDefinition, initializer};
 
 use super::{ExportError, ExportOptions, Source, changes};
 use crate::manifest::TableEntry;
+use crate::name::is_internal;
 use crate::target::TargetError;
 
 /// What a tensor's elements are.
@@ -185,7 +185,8 @@ pub(super) async fn plan(source: Source<'_>, options: &ExportOptions) -> Result<
     let Source { target, content, since } = source;
     for wanted in &options.tables {
         if !content.tables.iter().any(|table| table.name == *wanted) {
-            let existing: Vec<&str> = content.tables.iter().map(|table| table.name.as_str()).collect();
+            let names = content.tables.iter().map(|table| table.name.as_str());
+            let existing: Vec<&str> = names.filter(|name| !is_internal(name)).collect();
             return Err(ExportError::NoTable {
                 checkpoint: content.name.to_string(),
                 name: wanted.clone(),
@@ -194,7 +195,7 @@ pub(super) async fn plan(source: Source<'_>, options: &ExportOptions) -> Result<
         }
     }
     let is_wanted = |table: &&TableEntry| match &options.tables[..] {
-        [] => !split(&table.name).1.starts_with("evershard.") && split(&table.name).0 != DISCARDED,
+        [] => !is_internal(&table.name),
         named => named.contains(&table.name),
     };
     let mut plans = Vec::new();

@@ -106,7 +106,7 @@ impl Description {
 }
 
 /// Python writes a file name that is not UTF-8 with lone surrogates, and 0.10.0 took such labels. They are read as U+FFFD.
-fn parse<T: DeserializeOwned>(json: &[u8]) -> Option<T> {
+pub(crate) fn parse<T: DeserializeOwned>(json: &[u8]) -> Option<T> {
     let mut text = json.to_vec();
     let unit_at = |at: usize| {
         let digits = json.get(at..at + 6)?.strip_prefix(br"\u")?;
@@ -127,7 +127,12 @@ fn parse<T: DeserializeOwned>(json: &[u8]) -> Option<T> {
     serde_json::from_slice(&text).ok()
 }
 
-async fn text_of(target: &Target, content: &Content, table: u32, note: Note) -> Result<Vec<u8>, TargetError> {
+pub(crate) async fn text_of(
+    target: &Target,
+    content: &Content,
+    table: u32,
+    note: Note,
+) -> Result<Vec<u8>, TargetError> {
     let mut text = Vec::<u8>::new();
     let mut batch = Batch::default();
     for id in note.ids() {

@@ -15,9 +15,10 @@ mod batch;
 #[cfg(test)]
 mod boundary_tests;
 mod cursor;
-mod description;
+pub(crate) mod description;
 mod part;
 mod position;
+pub(crate) mod record;
 #[cfg(test)]
 mod tests;
 

@@ -73,9 +73,10 @@ async fn checkpoints_live_in_a_bucket() {
     assert!(found.is_whole(), "{:?}", found.problems);
     let side = |content| Side { target: &target, content };
     let table = second.tables[0].name.clone();
-    let found = diff_table(side(&first), side(&second), &table, |_| ()).await.expect("compared");
-    assert_eq!((found.added(), found.removed(), found.changed()), (Some(1), Some(0), Some(2000)));
-    assert!(matches!(found.rows, Compared::Rows(_)) && second.tables[0].number == TABLE);
+    let found =
+        diff_table(side(&first), side(&second), [&table, &table], 1, &mut || ()).await.expect("compared");
+    assert_eq!((found.rows.added, found.rows.removed, found.rows.changed), (1, 0, 2000));
+    assert!(found.compared == Compared::Rows && second.tables[0].number == TABLE);
     let done = prune(&target, &keep_last(1), |_| ControlFlow::Continue(())).await.expect("pruned");
     assert_eq!((done.removed.len(), done.files), (1, 1), "{done:?}");
     assert_eq!(names(&target).await, ["b"]);

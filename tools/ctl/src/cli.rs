@@ -74,6 +74,10 @@ pub(crate) struct Flags {
     /// File with a bearer token [env: EVERSHARD_TOKEN_FILE, or the token itself in EVERSHARD_TOKEN]
     #[arg(long, global = true, value_name = "FILE")]
     pub(crate) token_file: Option<PathBuf>,
+    /// Also show the tables that Evershard keeps for itself (evershard.*), and table numbers. Listings in JSON always
+    /// have them
+    #[arg(long, global = true)]
+    pub(crate) internal: bool,
     /// When to colour the output
     #[arg(long, global = true, value_name = "WHEN", value_enum, default_value_t)]
     pub(crate) color: colour::When,

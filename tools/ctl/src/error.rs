@@ -1,6 +1,7 @@
 //! What can go wrong, and the exit code that says so.
 
 use evershard_checkpoint::archive::ArchiveError;
+use evershard_checkpoint::diff::DiffError;
 use evershard_checkpoint::export::ExportError;
 use evershard_checkpoint::release::ReleaseError;
 use evershard_checkpoint::target::TargetError;
@@ -68,6 +69,9 @@ pub(crate) enum CtlError {
     /// A checkpoint could not be exported.
     #[error(transparent)]
     Export(ExportError),
+    /// Two versions could not be compared.
+    #[error(transparent)]
+    Diff(DiffError),
     /// Files that cannot be imported.
     #[error(transparent)]
     Import(#[from] ImportError),
@@ -140,6 +144,15 @@ impl From<ReleaseError> for CtlError {
     }
 }
 
+impl From<DiffError> for CtlError {
+    fn from(error: DiffError) -> Self {
+        match error {
+            DiffError::Target(error) => CtlError::Target(error),
+            other => CtlError::Diff(other),
+        }
+    }
+}
+
 impl From<ExportError> for CtlError {
     fn from(error: ExportError) -> Self {
         match error {
@@ -178,6 +191,7 @@ impl CtlError {
             CtlError::Target(_)
             | CtlError::Archive(_)
             | CtlError::Export(_)
+            | CtlError::Diff(_)
             | CtlError::Import(_)
             | CtlError::OtherShape { .. }
             | CtlError::RunIsLive { .. }

@@ -246,7 +246,9 @@ async fn checkpoints_are_compared_row_by_row() {
     let shown = place.ctl(&["diff", "c1", "c2", "--from", url, "--exit-code"]).await;
     assert_eq!(shown.status.code(), Some(1));
     let lines: Vec<String> = text(&shown.stdout).lines().map(str::to_owned).collect();
-    assert!(lines[0].trim_start().starts_with("TABLE") && lines[1].contains("4.500000e0"), "{lines:?}");
+    let head = lines.iter().position(|line| line.trim_start().starts_with("TABLE")).unwrap();
+    assert!(lines[..head].iter().any(|line| line.contains("optimizer.lr from 0.5 to 1.0")), "{lines:?}");
+    assert!(lines[head + 1].contains(" 4.50 "), "{lines:?}");
     let same = place.ctl(&["diff", "c1", "c1", "--from", url, "--from-b", url, "--exit-code"]).await;
     assert_eq!(same.status.code(), Some(0));
     for (args, code, words) in [

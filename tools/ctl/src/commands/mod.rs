@@ -45,6 +45,7 @@ pub(crate) async fn run(cli: Cli, sandbox: Option<Sandbox>) -> Result<ExitCode, 
         AnyCommand::Cluster(command) => {
             let file = ConfigFile::read(variable, false)?;
             let mut global = Settings::resolve(&cli.flags, variable, &file)?.global();
+            global.shows_internal = cli.flags.internal;
             if let Some(sandbox) = sandbox {
                 global = sandbox.redirect_cluster(global);
             }

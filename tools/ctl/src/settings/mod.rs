@@ -39,6 +39,8 @@ pub(crate) struct Global {
     pub(crate) namespace: Scope,
     /// Whether a flag, variable or context has named it.
     pub(crate) is_namespace_given: bool,
+    /// `--internal`.
+    pub(crate) shows_internal: bool,
 }
 
 impl Global {
@@ -49,6 +51,11 @@ impl Global {
     pub(crate) async fn client(&self, addresses: &str) -> Result<Client, evershard::Error> {
         let options = ClientOptions { deadline: self.timeout(), ..ClientOptions::default() };
         Client::connect_in(addresses, self.namespace.as_str(), options, self.credentials.clone()).await
+    }
+
+    /// Whether a listing has the table of this stored name. Programs get all of them.
+    pub(crate) fn lists(&self, table: &str) -> bool {
+        self.shows_internal || self.output == Output::Json || !evershard_checkpoint::name::is_internal(table)
     }
 
     pub(crate) fn timeout(&self) -> Duration {
@@ -140,6 +147,7 @@ impl Settings {
             credentials: self.credentials.clone(),
             namespace: self.scope.clone(),
             is_namespace_given: self.namespace.from != "default",
+            shows_internal: false,
         }
     }
 }

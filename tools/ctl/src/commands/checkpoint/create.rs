@@ -147,30 +147,23 @@ async fn create(
     }
 }
 
-pub(crate) async fn run(global: &Global, args: &CreateArgs) -> Result<ExitCode, CtlError> {
-    Target::check_url(&args.to)?;
+/// Has the cluster write a checkpoint.
+pub(super) async fn take(
+    global: &Global,
+    request: &CreateCheckpointRequest,
+) -> Result<CheckpointDone, CtlError> {
     let mut connection = Connection::open(global).await?;
-    let request = CreateCheckpointRequest {
-        url: args.to.clone(),
-        name: args.name.to_string(),
-        metadata: args.metadata.iter().cloned().collect::<BTreeMap<_, _>>().into_iter().collect(),
-        base: args.base,
-        hold_within_ms: args.hold_within.saturating_mul(1000),
-        forwarded: false,
-        jobs: Vec::new(),
-        nonce: call_id(),
-    };
     // Shown on a terminal only.
     let spinner = ProgressBar::new_spinner().with_message("waiting for workers to end their step");
     spinner.enable_steady_tick(Duration::from_millis(100));
-    let mut created = create(&connection, &request, &spinner).await;
+    let mut created = create(&connection, request, &spinner).await;
     for _ in 0..CHECKPOINT_RESTARTS_MAX {
         if !matches!(created, Err(CtlError::Unheard { .. })) {
             break;
         }
         // The coordinator went down. Unless another one finishes the checkpoint, its outcome stays unknown.
         connection.begin_anew();
-        match create(&connection, &request, &spinner).await {
+        match create(&connection, request, &spinner).await {
             Err(CtlError::Unheard { .. }) => {}
             Err(error) => {
                 eprintln!("evershardctl: a second attempt failed too: {error}");
@@ -181,7 +174,22 @@ pub(crate) async fn run(global: &Global, args: &CreateArgs) -> Result<ExitCode, 
     }
     let done = created?;
     spinner.finish_and_clear();
-    let view = CreatedView::from(done);
+    Ok(done)
+}
+
+pub(crate) async fn run(global: &Global, args: &CreateArgs) -> Result<ExitCode, CtlError> {
+    Target::check_url(&args.to)?;
+    let request = CreateCheckpointRequest {
+        url: args.to.clone(),
+        name: args.name.to_string(),
+        metadata: args.metadata.iter().cloned().collect::<BTreeMap<_, _>>().into_iter().collect(),
+        base: args.base,
+        hold_within_ms: args.hold_within.saturating_mul(1000),
+        forwarded: false,
+        jobs: Vec::new(),
+        nonce: call_id(),
+    };
+    let view = CreatedView::from(take(global, &request).await?);
     super::warn_incomplete(&view.name, &view.incomplete);
     match global.output {
         Output::Json => output::json(&view)?,

@@ -93,8 +93,9 @@ pub(crate) async fn run(global: &Global, target: &Target) -> Result<ExitCode, Ct
             Ok(content) => {
                 (view.rank, view.created_ms) = (content.rank(), content.created_ms);
                 (view.bytes_total, view.bytes_added) = (content.bytes_total, content.bytes_added);
-                (view.tables, view.hold_ms) = (content.tables.len(), content.hold_ms);
-                view.rows = content.tables.iter().map(|table| table.rows).sum();
+                let tables = || content.tables.iter().filter(|table| global.lists(&table.name));
+                (view.tables, view.hold_ms) = (tables().count(), content.hold_ms);
+                view.rows = tables().map(|table| table.rows).sum();
                 view.steps = content.jobs.iter().map(|job| (job.name.clone(), job.step)).collect();
                 view.release_of = content.release.as_ref().map(|release| release.run.clone());
                 view.incomplete = content.incomplete_jobs();

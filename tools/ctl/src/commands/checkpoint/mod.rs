@@ -105,7 +105,7 @@ Example:
         #[arg(long, value_name = "URL")]
         from: String,
     },
-    /// Compare two checkpoints: tables, definitions, and rows one by one.
+    /// Compare two versions of a model: its tables row by row, and its dense layers.
     Diff(diff::DiffArgs),
     /// Write a checkpoint's tables as safetensors, NumPy .npz or Parquet.
     Export(export::ExportArgs),

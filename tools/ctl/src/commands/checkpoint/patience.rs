@@ -89,6 +89,7 @@ mod tests {
             credentials: Default::default(),
             namespace: Default::default(),
             is_namespace_given: false,
+            shows_internal: false,
         };
         let silent = std::future::pending::<Result<(), TargetError>>();
         let error = within(&global, &target, "manifests", silent).await.unwrap_err();

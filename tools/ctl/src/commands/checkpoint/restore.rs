@@ -211,7 +211,7 @@ async fn restore(global: &Global, args: &RestoreArgs) -> Result<ExitCode, CtlErr
         );
     }
     if args.dry_run {
-        return print(global, &RestoredView::planned(&args.name, plan));
+        return print(global, RestoredView::planned(&args.name, plan));
     }
     announce(&connection.routing, Some(&global.namespace));
     if let Some(next) = args.replicas
@@ -228,12 +228,20 @@ async fn restore(global: &Global, args: &RestoreArgs) -> Result<ExitCode, CtlErr
     }
     crate::commands::runs::warn_of_users(global, &connection, &args.tables).await;
     if !args.yes {
+        let mut plan = plan;
+        if args.tables.is_empty() {
+            let present = connection.routing.tables.iter().filter_map(|table| table.definition.as_ref());
+            let hidden = present.filter(|table| !global.lists(&table.name)).count();
+            plan.replaced_tables = plan.replaced_tables.saturating_sub(hidden as u32);
+            plan.tables.retain(|table| global.lists(&table.name));
+            plan.rows = plan.tables.iter().map(|table| table.rows).sum();
+        }
         confirm(&question(args, &plan))?;
     }
     connection.begin_anew();
     let (events, heard) = ask(&connection, args, false).await?;
     let done = heard.done.ok_or_else(|| events.no_result())?;
-    print(global, &RestoredView::from(done))
+    print(global, RestoredView::from(done))
 }
 
 fn question(args: &RestoreArgs, plan: &RestorePlan) -> String {
@@ -377,9 +385,12 @@ async fn hear(events: &mut Events<RestoreCheckpointEvent>, dry_run: bool) -> Res
     }
 }
 
-fn print(global: &Global, view: &RestoredView) -> Result<ExitCode, CtlError> {
+fn print(global: &Global, mut view: RestoredView) -> Result<ExitCode, CtlError> {
+    let hidden: u64 =
+        view.tables.extract_if(.., |table| !global.lists(&table.name)).map(|table| table.rows).sum();
+    view.rows = view.rows.saturating_sub(hidden);
     match global.output {
-        Output::Json => output::json(view)?,
+        Output::Json => output::json(&view)?,
         Output::Table => {
             let rows = view.tables.iter().map(|table| {
                 [table.name.clone(), table.rows.to_string(), bytes(table.bytes), table.digest.clone()]

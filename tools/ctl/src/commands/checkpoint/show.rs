@@ -114,7 +114,8 @@ pub(crate) async fn run(
     name: &CheckpointName,
 ) -> Result<ExitCode, CtlError> {
     let content = patience::manifest(global, target, name).await?;
-    let view = view(&content);
+    let mut view = view(&content);
+    view.tables.retain(|table| global.lists(table.name));
     super::warn_incomplete(view.name, &view.incomplete);
     if global.output == Output::Json {
         output::json(&view)?;
@@ -129,12 +130,14 @@ pub(crate) async fn run(
         bytes(view.bytes_added),
         view.cluster
     ))?;
-    output::print(&output::table(
-        ["table", "number", "rows", "digest"],
-        view.tables.iter().map(|table| {
-            [table.name.to_owned(), table.number.to_string(), table.rows.to_string(), table.digest.to_owned()]
-        }),
-    ))?;
+    let tables = view.tables.iter().map(|table| {
+        [table.name.to_owned(), table.number.to_string(), table.rows.to_string(), table.digest.to_owned()]
+    });
+    output::print(&if global.shows_internal {
+        output::table(["table", "number", "rows", "digest"], tables)
+    } else {
+        output::table(["table", "rows", "digest"], tables.map(|[name, _, rows, digest]| [name, rows, digest]))
+    })?;
     output::text_line("")?;
     output::print(&output::table(
         ["shard", "cut at", "links", "size"],

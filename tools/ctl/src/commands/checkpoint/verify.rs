@@ -64,7 +64,8 @@ pub(crate) async fn run(
     bar.set_style(progress::style("{bar:40} {bytes} of {total_bytes}{speed_bytes}"));
     let found = verify(target, &content, |bytes| bar.set_position(bytes)).await;
     bar.finish_and_clear();
-    let view = view(name, &found, content.incomplete_jobs());
+    let mut view = view(name, &found, content.incomplete_jobs());
+    view.tables.retain(|table| global.lists(table.name));
     match global.output {
         Output::Json => output::json(&view)?,
         Output::Table => {

@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Args;
+use evershard_checkpoint::name::is_internal;
 use evershard_checkpoint::target::Target;
 use evershard_proto::namespace::Scope;
 use evershard_proto::state_table::Note;
@@ -117,8 +118,7 @@ pub(super) async fn run(source: &Global, args: &ForkArgs) -> Result<ExitCode, Ct
     if !args.dry_run {
         step = find(&gather(global, &Connection::open(global).await?).await?, &args.name)?.step;
     }
-    let tables =
-        plan.iter().flat_map(|plan| &plan.tables).filter(|table| !table.name.starts_with("evershard."));
+    let tables = plan.iter().flat_map(|plan| &plan.tables).filter(|table| !is_internal(&table.name));
     match global.output {
         Output::Json => output::json(&json!({
             "source": args.source,

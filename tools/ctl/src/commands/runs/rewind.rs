@@ -84,6 +84,7 @@ pub(super) async fn run(global: &Global, args: &RewindArgs) -> Result<ExitCode, 
         );
     }
     let mut discarded = run.step.zip(point.position).map(|(from, to)| from.saturating_sub(to.step));
+    plan.dropped_tables.retain(|table| global.lists(table));
     let mut text = describe(&run, &point, &plan, discarded);
     if !args.dry_run {
         announce(&connection.routing, Some(&global.namespace));

@@ -38,7 +38,8 @@ pub(crate) struct StatusArgs {
 
 pub(crate) async fn run(global: &Global, args: &StatusArgs) -> Result<ExitCode, CtlError> {
     let digest = args.digest || (global.output == Output::Json && !args.no_digest);
-    let view = ClusterView::gather(global, digest).await?;
+    let mut view = ClusterView::gather(global, digest).await?;
+    view.tables.retain(|table| global.lists(&table.name));
     match global.output {
         Output::Json => output::json(&view)?,
         Output::Table => output::text_line(&view.to_text(digest))?,

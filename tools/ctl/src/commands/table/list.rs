@@ -10,7 +10,8 @@ use crate::error::CtlError;
 use crate::output;
 
 pub(crate) async fn run(global: &Global) -> Result<ExitCode, CtlError> {
-    let view = ClusterView::gather(global, false).await?;
+    let mut view = ClusterView::gather(global, false).await?;
+    view.tables.retain(|table| global.lists(&table.name));
     match global.output {
         Output::Json => output::json(&json!({ "tables": view.tables }))?,
         Output::Table => output::print(&view.tables_table())?,

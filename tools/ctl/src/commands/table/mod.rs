@@ -15,6 +15,7 @@ use std::process::ExitCode;
 
 use clap::Subcommand;
 use evershard::Client;
+use evershard_checkpoint::name::is_internal;
 use evershard_proto::v1::{Routing, TableDefinition, TableDescription};
 
 use crate::cli::Global;
@@ -106,8 +107,8 @@ pub(crate) fn find<'a>(
     let named = |table: &'a TableDescription| table.definition.as_ref().map(|definition| (table, definition));
     let mut tables = routing.tables.iter().filter_map(named);
     tables.find(|(_, definition)| definition.name == name).ok_or_else(|| {
-        let names: Vec<&str> =
-            routing.tables.iter().filter_map(named).map(|(_, d)| d.name.as_str()).collect();
+        let names = routing.tables.iter().filter_map(named).map(|(_, d)| d.name.as_str());
+        let names: Vec<&str> = names.filter(|name| !is_internal(name)).collect();
         let existing = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
         CtlError::Unknown { what: "table", name: name.to_owned(), existing }
     })

@@ -35,6 +35,7 @@ pub(crate) async fn run(global: &Global, name: &str) -> Result<ExitCode, CtlErro
         }
         Output::Table => {
             let rows = shown.as_object().into_iter().flatten();
+            let rows = rows.filter(|(key, _)| global.shows_internal || *key != "number");
             let rows = rows.map(|(key, value)| [key.clone(), plain(value)]);
             output::print(&output::table(["field", "value"], rows))?;
             // Without a meta leader, the jobs keep their numbers.
