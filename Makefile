@@ -6,7 +6,7 @@
 
 SHELL := /usr/bin/env bash
 .DEFAULT_GOAL := help
-BENCHMARKS := $(addprefix bench-,peers growth storage failover restart scale elastic large training mirror frozen values top-k sharing torch-modules steps slack increments checkpoint-cost text-import stream follow network accuracy wide commits device-counts)
+BENCHMARKS := $(addprefix bench-,peers growth storage failover restart scale elastic large training mirror frozen values top-k sharing torch-modules steps slack increments checkpoint-cost text-import stream follow network accuracy wide commits device-counts diff)
 .PHONY: help setup build dist docs reference test test-all test-long test-install test-upgrade test-versions test-buckets test-gpu test-frameworks test-launchers test-monitoring test-deploy test-kubernetes drill one quick demo lint bench bench-compare bench-models bench-page $(BENCHMARKS) chaos explore simulate soak seeds fuzz mutants clean clean-cache
 
 help:

@@ -54,7 +54,7 @@ Evershard: a parameter server for distributed ML training that does not lose any
   make bench-models    the same for four whole models, beside a sleep or on GPUs (ARGS=--help)
   make bench-device-counts  the bytes, waits, operator calls and CPU time of a step on a simulated GPU
   make bench-large     a 15 GiB table in 2 GiB of memory, moves and splits of large shards (hours, and 50 GiB of disk)
-  make bench-torch-modules, bench-steps, bench-slack, bench-commits, bench-increments, bench-checkpoint-cost, bench-text-import    ARGS=--help describes each
+  make bench-torch-modules, bench-steps, bench-slack, bench-commits, bench-increments, bench-diff, bench-checkpoint-cost, bench-text-import    ARGS=--help describes each
   make chaos    every row of the fault matrix at full length (ROW=7 for one): kills, partitions, power cuts, disks, clocks, damage
   make explore  generated histories of every operation and fault for MINUTES=45 minutes, checked against a model (ARGS=--help)
   make simulate HISTORIES=10000 small histories of the same kind in simulated time, where each repeats exactly (ARGS=--help)

@@ -19,6 +19,7 @@ CLIENT = {
     "Jobs": "Job Worker CheckpointEvery",
     "Data": "Partitions Stream Kafka Files StreamSource StreamReader",
     "Following checkpoints": "follow Change FollowProgress TableReset RowsChanged TensorChanged TableDropped",
+    "Reports": "compare Report",
     "Errors": "evershard.errors",
 }
 RUNS = {

@@ -17,7 +17,7 @@ import report
 NAMES = ["peers", "growth", "storage", "failover", "scale", "elastic", "large", "training", "top-k", "sharing"]
 NAMES += ["torch-modules", "steps", "slack", "increments", "checkpoint-cost", "text-import", "stream", "follow"]
 NAMES += ["network", "ageing", "mirror", "frozen", "restart", "accuracy", "compare", "page", "wide", "models"]
-NAMES += ["values", "commits", "device-counts"]
+NAMES += ["values", "commits", "device-counts", "diff"]
 #: `ArgumentParser.add_argument`.
 Add = Callable[..., object]
 Args = argparse.Namespace

@@ -49,6 +49,7 @@ from evershard.hashing import hash_ids
 from evershard.job import Job, Worker
 from evershard.local import LocalCluster, local
 from evershard.partitions import Partitions
+from evershard.reports import Report, compare
 from evershard.schedules import Cosine, Schedule, StepDecay, WarmUp
 from evershard.streams import Files, Kafka, Stream, StreamReader, StreamSource
 from evershard.table import RowUsage, Table
@@ -80,6 +81,7 @@ __all__ = [
     "Partitions",
     "PendingPush",
     "RMSprop",
+    "Report",
     "RowUsage",
     "RowsChanged",
     "Schedule",
@@ -99,6 +101,7 @@ __all__ = [
     "Worker",
     "Zeros",
     "__version__",
+    "compare",
     "connect",
     "follow",
     "hash_ids",
