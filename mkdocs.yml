@@ -29,6 +29,7 @@ nav:
       - guide/optimizers.md
       - guide/training-modes.md
       - guide/serving.md
+      - guide/reports.md
       - guide/releases.md
       - guide/forgetting.md
       - guide/import-export.md

@@ -71,17 +71,11 @@ def without_the_spike(batches, rule, adam, **names):
     return model.state_dict()
 
 
-def borrowed_names(page: Path) -> list[str]:
-    """The names that the page says it takes from the porting guide."""
-    sentence = re.search(r"takes? the imports([^.]*)\(pytorch\.md#a-whole-script\)", page.read_text())
-    return ["torch", "nn", "es", "est", *re.findall(r"`(\w+)`", sentence[1])] if sentence else []
-
-
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 def test_a_guide_needs_only_the_ported_model(page, ported, binary, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PATH", str(Path(binary).parent), prepend=os.pathsep)
-    names = {name: ported[name] for name in borrowed_names(page)}
+    names = {}
     run_blocks(blocks(page), names)
 
     if page.stem == "tables":
