@@ -5,6 +5,7 @@ dlrm    the tables, batches and local state of that model of `make bench-models`
 
 The model only looks up predicted ids, so every count is Evershard's. The CPU time is that of the training thread with
 its backward pass. It leaves out the time inside the device's operators, but includes passing each to the simulation.
+The process's CPU time and the wall time leave out the same time, so other threads can work during it, as on a GPU.
 
 To count another release, name its package in PYTHONPATH and its server in EVERSHARD_BIN.
 """
@@ -27,7 +28,8 @@ from models_shapes import SHAPES
 
 import evershard as es
 
-HEADER = ["case", "bytes to the host", "bytes to the device", "waits", "kernels", "CPU, ms", "calls", "host calls"]
+TIMES = ["CPU, ms", "process, ms", "wall, ms"]
+HEADER = ["case", "bytes to the host", "bytes to the device", "waits", "kernels", *TIMES, "calls", "host calls"]
 TABLE_COUNTS = (26, 300)
 
 

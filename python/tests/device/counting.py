@@ -8,6 +8,7 @@ import contextlib
 import importlib.util
 import statistics
 import tempfile
+import time
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 from unittest import mock
@@ -35,6 +36,10 @@ class Counts(NamedTuple):
     kernels: int
     #: Of the training thread and the backward pass, without the time inside the device's operators.
     cpu_ms: float
+    #: Of all threads, without the same time.
+    process_ms: float
+    #: The elapsed time, without the same time. It includes the waits for rows, and for the GIL.
+    wall_ms: float
     #: The outermost calls of PyTorch's operators on that thread that reach the device, including views.
     operators: int
     #: The other ones. ``ids.numpy()`` counts as four.
@@ -102,8 +107,10 @@ def _local(parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
 
 
 def _totals() -> tuple[float, ...]:
-    volume, cpu_ms = simulated.volume, 1e3 * simulated.host_seconds()
-    return volume["down"], volume["up"], simulated.traffic["waits"], simulated.kernels.total(), cpu_ms
+    volume = simulated.volume
+    seconds = [clock() - simulated.device_seconds() for clock in (time.thread_time, time.process_time, time.monotonic)]
+    counts = volume["down"], volume["up"], simulated.traffic["waits"], simulated.kernels.total()
+    return *counts, *(1e3 * one for one in seconds)
 
 
 def _is_outermost_operator(event: object) -> bool:

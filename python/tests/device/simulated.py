@@ -40,7 +40,11 @@ from torch.utils import _device, backend_registration
 from torch.utils._pytree import tree_flatten
 from torch.utils.data._utils import pin_memory as pinning
 
-from evershard._torch.compat import variables
+try:
+    from evershard._torch.compat import variables
+except ImportError:
+    # The benchmark also counts release 0.10.0.
+    from evershard._run.values import variables
 
 # As with ``torch.cuda``, a run must not take this module's state for the script's.
 variables._LIBRARIES = {*variables._LIBRARIES, __name__, "stream_order"}
@@ -161,7 +165,7 @@ class Stream:
             traffic["waits"] += 1
             while self.ended < (self.started if position is None else position):
                 self.ended += 1
-                self._queued.popleft()()
+                _of_device(self._queued.popleft())()
 
 
 _stream = Stream()
@@ -388,9 +392,9 @@ class _Work(threading.local):
 _work = _Work()
 
 
-def host_seconds():
-    """The CPU time of the calling thread, without that of the device's operators and copies, and their simulation."""
-    return time.thread_time() - _work.seconds
+def device_seconds():
+    """The calling thread's CPU time in the device's operators and copies, and in their simulation."""
+    return _work.seconds
 
 
 def _of_device(function):
