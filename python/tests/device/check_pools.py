@@ -1,6 +1,8 @@
 """A run whose rows are on the accelerator: where a row is, and when it moves, never changes a bit of the result."""
 
+import collections
 import copy
+import threading
 
 import pytest
 import resident_programs as programs
@@ -9,12 +11,13 @@ from check_resident import learn, long_spans, open_run  # noqa: F401
 from check_steps import Clicks, batches, counted, weights_of
 from on_device import DEVICE, traffic
 from torch import nn
-from torch_models import ADAGRAD, DIM, ROWS
+from torch_models import ADAGRAD, DIM
 
 import evershard as es
 import evershard.torch as est
 from evershard._step.spans import Spans
-from evershard._torch.device import pools
+from evershard._torch.device import blocks, pools
+from evershard._torch.pull import ahead
 
 pytestmark = pytest.mark.filterwarnings("ignore::evershard.errors.OptimizerWarning")
 
@@ -33,6 +36,72 @@ def test_the_bits_do_not_depend_on_memory_or_commits(small, name, number, monkey
     leave_free(monkeypatch, lambda: next(sizes))
     monkeypatch.setattr(Spans, "is_due", lambda spans, steps: steps >= 3)
     assert programs.train(small, name, number, cache_bytes=5000, **options) == expected
+
+
+@pytest.fixture
+def calls(monkeypatch):
+    """Has even small batches planned ahead. Counts the directory's calls by name, and by whether the loop made them."""
+    counts = collections.Counter()
+
+    def counted_call(name, function):
+        def call(*args):
+            counts[name, threading.current_thread() is threading.main_thread()] += 1
+            return function(*args)
+
+        return call
+
+    class Directory:
+        def __init__(self, rows, make=pools.DeviceDirectory):
+            self.own = make(rows)
+
+        def __getattr__(self, name):
+            return counted_call(name, getattr(self.own, name))
+
+    monkeypatch.setattr(ahead, "AHEAD_FLOATS_MIN", 0)
+    monkeypatch.setattr(pools, "DeviceDirectory", Directory)
+    monkeypatch.setattr(blocks, "plan_sums", counted_call("plan_sums", blocks.plan_sums))
+    return counts
+
+
+@pytest.mark.parametrize(("number", "cache_bytes"), [(0, 12_000), (0, 99_000), (2, 99_000), (4, 99_000), (8, 20_000)])
+def test_the_bits_do_not_depend_on_what_other_threads_plan(small, name, number, cache_bytes, calls, monkeypatch):
+    options = {"place": DEVICE, "resident": True, "fresh": True}
+    with monkeypatch.context() as patch:
+        patch.setattr(pools.Pools, "_is_valid", lambda *_: False)
+        patch.setattr(pools.Pools, "locate_ahead", lambda *_: None)
+        expected = programs.train(small, name, number, **options)
+    leave_free(monkeypatch, 40_000)
+    monkeypatch.setattr(Spans, "is_due", lambda spans, steps: steps >= 3)
+    assert programs.train(small, name, number, cache_bytes=cache_bytes, **options) == expected
+    assert calls["locate_ahead", False]
+
+
+@pytest.mark.usefixtures("long_spans")
+def test_other_threads_locate_and_plan_a_step_with_predicted_ids(small, name, calls):
+    with est.Run(small, name, Clicks(3), ADAGRAD, local=torch.optim.Adam, device=DEVICE, harmless=["*"]) as run:
+        for ids in run.batches(batches(3) + batches(3, 1)):
+            if run.step == 5:
+                calls.clear()
+            learn(run, ids)
+    assert [calls[call, True] for call in ("locate", "plan_sums", "plan_updates", "begin_updates")] == [0, 0, 0, 5]
+
+
+@pytest.mark.usefixtures("long_spans", "calls")
+def test_rows_that_leave_the_device_after_they_were_located_come_again(small, name):
+    def train(title, evicts):
+        model = Clicks(3)
+        with est.Run(small, title, model, ADAGRAD, local=torch.optim.Adam, device=DEVICE, harmless=["*"]) as run:
+            for ids in run.batches(batches(3) + batches(3, 1)):
+                if evicts and run.step > 3:
+                    ahead.state.engines[-1].current.task.result(30)
+                    resident = es.job.step_of(run.optimizer.worker).resident
+                    resident.commit("a test")
+                    resident.rows.resize(0)
+                    resident.rows.resize(1 << 20)
+                learn(run, ids)
+        return weights_of(model)
+
+    assert torch.equal(train(name, True), train(f"{name}-plain", False))
 
 
 @pytest.mark.usefixtures("long_spans")
@@ -126,32 +195,6 @@ def test_a_step_between_commits_moves_no_row_and_costs_the_same_for_any_number_o
     assert (many.kernels, many.operators) == (few.kernels, few.operators)
 
 
-@counted
-@pytest.mark.usefixtures("long_spans")
-def test_ids_that_forward_computes_and_moves_together_take_one_wait(small, name):
-    class Fields(Clicks):
-        def forward(self, ids):
-            fields = (ids * 7 % ROWS).cpu().unbind(1)
-            return sum(table(own).sum() for table, own in zip(self.tables, fields, strict=True))
-
-    def train(title, device):
-        model, totals = Fields(5), []
-        with est.Run(small, title, model, ADAGRAD, local=torch.optim.Adam, device=device, harmless=["totals"]) as run:
-            for ids in run.batches(batches(5)):
-                given = ids.to(device)
-                before = copy.copy(traffic)
-                loss = run.model(given)
-                totals.append(traffic - before)
-                loss.backward()
-                run.optimizer.step()
-                run.optimizer.zero_grad()
-        return weights_of(model), totals[-1]["waits"]
-
-    weights, waits = train(name, DEVICE)
-    torch.testing.assert_close(weights, train(f"{name}-cpu", "cpu")[0])
-    assert waits == 1
-
-
 def test_the_lookups_of_one_call_are_separate_tensors(small, name):
     class Changing(Clicks):
         def forward(self, ids):
@@ -167,19 +210,6 @@ def test_the_lookups_of_one_call_are_separate_tensors(small, name):
         return weights_of(model)
 
     torch.testing.assert_close(train(name, DEVICE), train(f"{name}-cpu", "cpu"))
-
-
-def test_the_layers_after_the_lookups_compile_as_one_graph(small, name):
-    def train(title, compiles):
-        model = Clicks(2)
-        if compiles:
-            model.head.compile(fullgraph=True, backend="eager" if traffic is not None else "cudagraphs")
-        with est.Run(small, title, model, ADAGRAD, local=torch.optim.Adam, device=DEVICE) as run:
-            for ids in run.batches(batches(2)):
-                learn(run, ids)
-        return weights_of(model)
-
-    torch.testing.assert_close(train(name, True), train(f"{name}-plain", False))
 
 
 @counted

@@ -6,7 +6,7 @@ on an accelerator, `Pools` has its rows there, and `Placed` their gradients.
 """
 
 from evershard._torch.device import bus, repeatable, streams
-from evershard._torch.device.blocks import Ids, Part, Placed, matrices, sum_by_id
+from evershard._torch.device.blocks import Call, Ids, Part, Placed, SumPlan, by_table, earliest, matrices, sum_by_id
 from evershard._torch.device.bus import Download, Event, Shipment, download, module_of, upload
 from evershard._torch.device.device_generators import DeviceGenerator, generators_of
 from evershard._torch.device.inputs import WHOLE, Axes, Inputs, Path, attributes_of, split
@@ -17,6 +17,7 @@ from evershard._torch.device.pooling import (
     Embedder,
     Outputs,
     Placement,
+    Planned,
     Pooling,
     find_distinct,
     gather,
@@ -26,4 +27,4 @@ from evershard._torch.device.pooling import (
     receive_output,
     sum_gradients,
 )
-from evershard._torch.device.pools import Pools, can_hold_rows
+from evershard._torch.device.pools import Lookup, Pools, can_hold_rows

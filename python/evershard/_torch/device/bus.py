@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
 from collections.abc import Sequence
 from typing import Any
 
@@ -79,6 +80,7 @@ class Event:
             return bool(self._event.query())
 
 
+@functools.cache
 def _can_pin(device: torch.device) -> bool:
     # MPS shares the host's memory.
     return device.type != "mps" and has_events(device)
@@ -93,18 +95,18 @@ def upload(arrays: Sequence[np.ndarray], device: torch.device) -> list[torch.Ten
     """The arrays as tensors, without a wait. On the CPU they share the arrays' memory, and elsewhere one storage."""
     if device.type == "cpu":
         return [torch.from_numpy(array) for array in arrays]
-    starts = np.cumsum([0, *(-(-array.nbytes // _ALIGNMENT) * _ALIGNMENT for array in arrays)]).tolist()
+    starts = [0, *itertools.accumulate(-(-array.nbytes // _ALIGNMENT) * _ALIGNMENT for array in arrays)]
     # A lookup with gradients may use what was sent in inference mode.
-    with torch.inference_mode(False):
+    with torch.inference_mode(False) if torch.is_inference_mode_enabled() else contextlib.nullcontext():
         staged = host_bytes(max(starts[-1], _ALIGNMENT), _can_pin(device))
         memory = staged.numpy()
         for array, start in zip(arrays, starts):
-            memory[start : start + array.nbytes].view(array.dtype).reshape(array.shape)[...] = array
+            np.ndarray(array.shape, array.dtype, memory, start)[...] = array
         sent = staged.to(device, non_blocking=_can_pin(device))
-        return [
-            sent[start : start + array.nbytes].view(_dtype_of(array.dtype)).view(array.shape)
-            for array, start in zip(arrays, starts)
-        ]
+        typed = {dtype: sent.view(_dtype_of(dtype)) for dtype in {array.dtype for array in arrays}}
+        firsts = [start // array.itemsize for array, start in zip(arrays, starts)]
+        flat = [typed[array.dtype][first : first + array.size] for array, first in zip(arrays, firsts)]
+        return [one if array.ndim == 1 else one.view(array.shape) for one, array in zip(flat, arrays)]
 
 
 class Shipment:

@@ -12,7 +12,9 @@ import torch
 
 from evershard._evershard import Lookups, PendingPush, RowsAhead
 from evershard._torch.compat import private
+from evershard._torch.device.blocks import Call, Part, SumPlan
 from evershard._torch.device.bus import Event, Shipment
+from evershard._torch.device.pools import Located, Lookup
 from evershard.arrays import as_ids
 
 #: A smaller output is made at its lookup, in less time than another thread would cost.
@@ -43,7 +45,16 @@ class Embedder(Protocol):
     def read_terms(self) -> dict[str, Any] | None: ...
 
 
-@dataclasses.dataclass
+class Planned(NamedTuple):
+    """What a pipeline has prepared for the lookups of a batch that have their rows on an accelerator."""
+
+    lookups: list[Lookup]
+    located: Located
+    #: By width, if each of the lookups gets a gradient.
+    sums: dict[int, SumPlan]
+
+
+@dataclasses.dataclass(slots=True)
 class Distinct:
     """The rows that one lookup needs."""
 
@@ -72,10 +83,17 @@ class Distinct:
     #: With one, a read leaves its result in `gathered`, and `cargo` has only `inverse`. The event follows that read.
     placement: Placement | None = None
     made: Event | None = None
+    #: The call that has located its rows for that read.
+    located: Call | None = None
+    planned: Planned | None = None
 
     @property
     def is_direct(self) -> bool:
         return self.placement is not None and self.placement.is_direct
+
+    def part(self, padding: int | None) -> Part:
+        """The terms of its gradient on an accelerator. `padding` is the position of a stored padding row."""
+        return Part(self.ids, self.inverse if self.is_direct else None, padding)
 
     def take_gathered(self) -> torch.Tensor:
         """For the current stream, after a read with a placement."""

@@ -2,16 +2,21 @@
 
 A *pool* is the buffer for the rows of one width, with their optimizer state. Each use of the pools waits for the one
 before, on whatever stream that was.
+
+Other threads do most of the directory's work: they locate a coming batch, and plan the updates of a step. They make no
+call to the device. The next use of the pools first carries out their results, so it sees every step.
 """
 
 from __future__ import annotations
 
 import collections
 import contextlib
+import functools
+import math
 import threading
 from collections.abc import Iterator, Sequence
 from time import monotonic
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 import torch
@@ -20,13 +25,15 @@ from numpy.typing import NDArray
 from evershard._evershard import DeviceDirectory, ResidentRows, Snapshot, Span, TableHandle
 from evershard._torch.compat.pinning import host_bytes
 from evershard._torch.device import arithmetic, bus, streams
-from evershard._torch.device.blocks import Ids, Placed, together
+from evershard._torch.device.blocks import Call, Ids, Placed, earliest, together
 from evershard.errors import DeadlineExceeded, EvershardError
 
 if TYPE_CHECKING:
-    from evershard._evershard import _Arrivals, _Width
+    from evershard._evershard import _Arrivals, _Columns, _Gather, _Kernel, _Width
 
 Floats = NDArray[np.float32]
+#: A table, its distinct ids, and the position among them of each wanted row. Without those, each id is wanted once.
+Lookup = tuple[TableHandle, Ids, NDArray[np.int64] | None]
 Gradient = tuple[TableHandle, Ids, Floats | Placed]
 #: A matrix for each width, and each table with its ids and their first row in it.
 _Checked = tuple[dict[int, torch.Tensor], list[tuple[TableHandle, Ids, int]]]
@@ -41,6 +48,28 @@ _RESIZE_SECONDS = 0.25
 def can_hold_rows(device: torch.device) -> bool:
     """MPS shares the host's memory, and has no float64."""
     return device.type != "mps" and bus.has_streams(device) and hasattr(bus.module_of(device), "mem_get_info")
+
+
+class Located(NamedTuple):
+    """The places of some lookups' rows."""
+
+    call: Call
+    gathers: list[_Gather]
+    #: Takes the places to the device, in the same copy as the last step's updates. Others may add to it.
+    shipment: bus.Shipment
+    places: slice
+
+
+class Gathered(NamedTuple):
+    #: Of each lookup.
+    weights: list[torch.Tensor]
+    #: The end of the work that makes them.
+    made: bus.Event
+    call: Call
+
+
+def _places_of(gathers: list[_Gather]) -> list[np.ndarray]:
+    return [places for _, places, _, _ in gathers]
 
 
 class _Return:
@@ -68,30 +97,52 @@ class Pools:
         self._directory = DeviceDirectory(rows)
         self._timeout = timeout
         self._pools: dict[_Width, torch.Tensor] = {}
+        self._nothing = torch.empty(0, dtype=torch.int64, device=device)
         self._lock = threading.Lock()
         self._up = bus.module_of(device).Stream(device)
         self._down = bus.module_of(device).Stream(device)
         #: The end of the last use of the pools.
         self._used: bus.Event | None = None
         self._return: _Return | None = None
+        #: By width, the gradients of a step whose updates the directory is planning.
+        self._gradients: dict[int, torch.Tensor] = {}
+        #: As of the last `_catch_up`.
+        self._valid_calls = range(0)
+        self._changed_bytes = 0
         #: Whether a lookup has failed between the directory and the pools, and whether an update or a snapshot has.
         self._lacks_rows = False
         self._lacks_updates = False
         self._capacity = 0
         self._resized_at = -_RESIZE_SECONDS
 
-    def gather(
-        self, lookups: Sequence[tuple[TableHandle, Ids, NDArray[np.int64] | None]], dtype: torch.dtype
-    ) -> tuple[list[torch.Tensor], bus.Event] | None:
-        """The weights of each lookup's ``ids[inverse]``, and the end of that work. None if the servers must answer."""
-        with self._working():
+    def locate_ahead(self, lookups: Sequence[Lookup]) -> Located | None:
+        """For the lookups of a coming batch. Any thread may call this, and waits for the rows that are not resident."""
+        if (located := self._directory.locate_ahead(lookups)) is None:
+            return None
+        number, gathers = located
+        shipment = bus.Shipment(self.device)
+        return Located(Call(self._directory, number), gathers, shipment, shipment.add(*_places_of(gathers)))
+
+    def gather(self, lookups: Sequence[Lookup], dtype: torch.dtype, ahead: Located | None = None) -> Gathered | None:
+        """The weights of each lookup's ``ids[inverse]``. None if the servers must answer.
+
+        Args:
+            ahead: the result of `locate_ahead` for the same lookups.
+        """
+        with self._working(None if ahead is None else ahead.shipment):
             self._make_room()
             self._lacks_rows = True
-            if (located := self._directory.locate(lookups)) is None:
+            if ahead is not None and self._is_valid(ahead.call):
+                call, gathers, shipment, places = ahead
+                self._follow_last_use()
+                indices = shipment.take(places)
+            elif (located := self._directory.locate(lookups)) is not None:
+                call = Call(self._directory, self._valid_calls.stop)
+                arrivals, gathers = located
+                indices = self._receive(arrivals, _places_of(gathers))
+            else:
                 self._lacks_rows = False
                 return None
-            arrivals, gathers = located
-            indices = self._receive(arrivals, [places for _, places, _, _ in gathers])
             self._lacks_rows = False
             outputs: dict[int | None, torch.Tensor] = {}
             for (width, _, sizes, owners), own in zip(gathers, indices):
@@ -99,25 +150,33 @@ class Pools:
                 # These are no views, so that the script may change them.
                 outputs.update(zip(owners, weights.unsafe_split_with_sizes(sizes)))
             self._used = bus.Event(self.device)
-            return [outputs[at] for at in range(len(lookups))], self._used
+            return Gathered([outputs[at] for at in range(len(lookups))], self._used, call)
 
     def train(self, gradients: Sequence[Gradient]) -> None:
         """Applies all or none. It waits for the device once, to check that they are finite."""
-        matrices, items = self._checked(gradients)
+        # The next batch's rows then travel during that wait.
         with self._working():
             self._make_room()
+        matrices, items = self._checked(gradients)
+        located = earliest(rows.block.located if isinstance(rows, Placed) else None for _, _, rows in gradients)
+        with self._working():
+            self._make_room()
+            self._follow_last_use()
+            number = located.number if located is not None and self._is_valid(located) else None
+            # The script may change its gradients before the next use of the pools.
+            copies = {} if number is None else {dim: matrix.clone() for dim, matrix in matrices.items()}
             self._lacks_updates = True
             try:
-                arrivals, updates = self._directory.plan_updates(items)
+                has_begun = number is not None and self._directory.begin_updates(items, number)
+                planned = None if has_begun else self._directory.plan_updates(items)
             except EvershardError:
                 self._lacks_updates = False
                 raise
-            columns = iter(self._receive(arrivals, [column for _, own in updates for column in own]))
-            for given, own in updates:
-                kernel = arithmetic.Kernel(*given)
-                sent = arithmetic.Columns(*[next(columns) for _ in own])
-                arithmetic.update(self._pools[kernel.width], matrices[kernel.width[0]], kernel, sent)
-            self._used = bus.Event(self.device)
+            if planned is None:
+                self._gradients = copies
+                self._used = bus.Event(self.device)
+            else:
+                self._update(*planned, matrices)
             self._lacks_updates = False
 
     @contextlib.contextmanager
@@ -148,9 +207,10 @@ class Pools:
 
     def close(self) -> None:
         self._pools = {}
+        self._gradients = {}
 
     @contextlib.contextmanager
-    def _working(self) -> Iterator[None]:
+    def _working(self, shipment: bus.Shipment | None = None) -> Iterator[None]:
         if not self._lock.acquire(timeout=self._timeout):
             raise DeadlineExceeded(f"another thread has used the rows on {self.device} for {self._timeout:g} s")
         try:
@@ -159,16 +219,53 @@ class Pools:
                     f"an update of the rows on {self.device} has failed or was interrupted: start the run again, which "
                     "continues from its last commit"
                 )
+            self._catch_up(shipment)
             yield
         finally:
             self._lock.release()
+
+    def _catch_up(self, shipment: bus.Shipment | None = None) -> None:
+        lacked_rows = self._lacks_rows
+        self._lacks_rows = True
+        self._lacks_updates = bool(self._gradients)
+        arrivals, updates, calls, self._changed_bytes = self._directory.catch_up()
+        self._valid_calls = range(*calls)
+        if arrivals or updates:
+            with bus.selected(self.device):
+                self._update(arrivals, updates, self._gradients, shipment)
+        self._gradients = {}
+        self._lacks_updates = False
+        self._lacks_rows = lacked_rows
+
+    def _is_valid(self, call: Call) -> bool:
+        return call.directory is self._directory and call.number in self._valid_calls
+
+    def _update(
+        self,
+        arrivals: list[_Arrivals],
+        updates: list[tuple[_Kernel, _Columns]],
+        matrices: dict[int, torch.Tensor],
+        shipment: bus.Shipment | None = None,
+    ) -> None:
+        arrays = [column for _, own in updates for column in own if len(column)]
+        if shipment is None or not arrays:
+            columns = iter(self._receive(arrivals, arrays))
+        else:
+            self._receive(arrivals, [])
+            columns = iter(shipment.take(shipment.add(*arrays)))
+        for given, own in updates:
+            kernel = arithmetic.Kernel(*given)
+            sent = arithmetic.Columns(*[next(columns) if len(column) else self._nothing for column in own])
+            arithmetic.update(self._pools[kernel.width], matrices[kernel.width[0]], kernel, sent)
+        self._used = bus.Event(self.device)
 
     def _checked(self, gradients: Sequence[Gradient]) -> _Checked:
         placed = [rows for _, _, rows in gradients if isinstance(rows, Placed)]
         if len(placed) == len(gradients) and self._directory.takes_as_they_are([table for table, _, _ in gradients]):
             joined = together(placed)
+            sums = [matrix.sum() for matrix, _ in joined.values()]
             # A sum that overflows only takes the other way.
-            if all(one.isfinite() for one in bus.download([matrix.sum() for matrix, _ in joined.values()])):
+            if not sums or math.isfinite(functools.reduce(torch.add, sums).cpu()):
                 firsts = [one.start - joined[one.block.dim][1] for one in placed]
                 items = [(table, ids, first) for (table, ids, _), first in zip(gradients, firsts)]
                 return {dim: matrix for dim, (matrix, _) in joined.items()}, items
@@ -195,7 +292,7 @@ class Pools:
             self._grow(width, rows)
         new = [(width, places, floats.reshape(-1, width[1])) for width, _, places, floats in arrivals if len(places)]
         if not new:
-            return bus.upload(others, self.device)
+            return bus.upload(others, self.device) if others else []
         # The copy need not wait for the work that is queued.
         with streams.apart(self.device, self._up):
             sent = bus.upload([*others, *(array for one in new for array in one[1:])], self.device)
@@ -207,7 +304,7 @@ class Pools:
 
     def _follow_last_use(self) -> None:
         if self._used is not None:
-            self._used.share([*self._pools.values()])
+            self._used.share([*self._pools.values(), *self._gradients.values()])
 
     def _grow(self, width: _Width, rows: int) -> None:
         old = self._pools.get(width)
@@ -244,7 +341,8 @@ class Pools:
             self._directory.clear()
             self._pools = {}
             self._lacks_rows = False
-        elif 2 * self._directory.changed_bytes() > self._capacity:
+            self._catch_up()
+        elif 2 * self._changed_bytes > self._capacity:
             self._flush()
 
     def _flush(self) -> None:

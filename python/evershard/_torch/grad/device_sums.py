@@ -6,13 +6,12 @@ given. So the bits do not depend on which lookups were predicted, or on where th
 
 from __future__ import annotations
 
-import collections
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 import torch
 
-from evershard._torch.device import Distinct, Part, Placed, sum_by_id
+from evershard._torch.device import Call, Distinct, Part, Placed, Shipment, SumPlan, by_table, earliest, sum_by_id
 from evershard._torch.grad.handle import Handle
 
 
@@ -28,25 +27,29 @@ class Term(NamedTuple):
 
 def sums(terms: Sequence[Term]) -> Iterator[tuple[list[int], Placed]]:
     """For each table: the positions of its terms, and its whole gradient."""
-    by_width: dict[int, dict[str, list[int]]] = collections.defaultdict(lambda: collections.defaultdict(list))
-    for at, term in enumerate(terms):
-        by_width[term.found.table.dim][term.found.table.name].append(at)
-    for dim, by_name in by_width.items():
-        positions = [by_name[name] for name in sorted(by_name)]
-        tables = [[*_parts([terms[at] for at in own], dim)] for own in positions]
-        rows = [values for table in tables for _, values in table]
+    for dim, positions in by_table([(term.found.table.dim, term.found.table.name) for term in terms]).items():
+        tables: list[list[Part]] = []
+        rows: list[torch.Tensor] = []
+        calls: list[Call | None] = []
+        for own in positions:
+            tables.append(parts := [])
+            first = terms[own[0]]
+            if (earlier := first.handle.carried_part()) is not None:
+                carried = earlier.placed(first.gradient.device)
+                parts.append(Part(carried.ids))
+                rows.append(carried.values())
+                calls.append(carried.block.located)
+            for _, found, padding, gradient in map(terms.__getitem__, own):
+                dense = gradient if gradient.layout == torch.strided else gradient.to_dense()
+                parts.append(found.part(padding))
+                rows.append(dense if dense.dim() == 2 else dense.reshape(-1, dim))
+                calls.append(found.located)
+        planned = terms[positions[0][0]].found.planned
+        plan = None if planned is None else planned.sums.get(dim)
+        if plan is None or not plan.is_of(tables):
+            plan = SumPlan(tables, Shipment(rows[0].device))
         # A script may clip them outside the mode of the backward pass.
         with torch.inference_mode(False), torch.no_grad():
             matrix = torch.cat(rows) if rows[1:] else rows[0].contiguous()
-            placed = sum_by_id([[part for part, _ in table] for table in tables], matrix)
+            placed = sum_by_id(plan, matrix, earliest(calls))
         yield from zip(positions, placed)
-
-
-def _parts(terms: list[Term], dim: int) -> Iterator[tuple[Part, torch.Tensor]]:
-    if (earlier := terms[0].handle.carried_part()) is not None:
-        placed = earlier.placed(terms[0].gradient.device)
-        yield Part(placed.ids), placed.values()
-    for _, found, padding, gradient in terms:
-        dense = gradient if gradient.layout == torch.strided else gradient.to_dense()
-        part = Part(found.ids, found.inverse if found.is_direct else None, padding)
-        yield part, dense if dense.dim() == 2 else dense.reshape(-1, dim)

@@ -68,6 +68,8 @@ class _Terms(NamedTuple):
     #: The committing step, if the rows are wanted with its result.
     step: EarlyStep | None
     expects_same_rows: bool
+    #: Whether it may wait for resident rows, to locate them on their accelerator.
+    may_wait: bool = False
 
 
 class Batch:
@@ -218,7 +220,7 @@ class Engine:
         ticks = self._ticks_before(batch)
         pushes = [push for cluster in self.clusters for push in cluster._deferred.older_than(self.staleness - 1)]
         pulled = threading.Event()
-        terms = _Terms(self.staleness, self._committing_step(), self.expects_same_rows)
+        terms = _Terms(self.staleness, self._committing_step(), self.expects_same_rows, may_wait=True)
         batch.task = self._reader.submit(_fetch, batch.prediction, terms, pushes, ticks, pulled)
         for worker in self.workers if self.staleness else ():
             step_of(worker).queue.hold(pulled)
@@ -313,7 +315,8 @@ def _fetch(
         for cluster in {one.table.cluster for one in found}:
             # The lookup repeats a pull that failed, unless the fresher rows would change the bits of a BSP job.
             with contextlib.suppress(*(() if ticks and terms.staleness else (EvershardError,))):
-                wanted = [one for one in found if one.table.cluster is cluster and not one.terms]
+                own = [(key[0], one) for key, one in zip(keys, found) if one.table.cluster is cluster and not one.terms]
+                wanted = placed.plan_ahead(cluster, own) if terms.may_wait else [one for _, one in own]
                 _pull(cluster, wanted, terms.staleness, terms.step)
     finally:
         pulled.set()

@@ -8,7 +8,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from evershard._torch.device import Ids, Part, Placed, sum_by_id
+from evershard._torch.device import Ids, Part, Placed, Shipment, SumPlan, sum_by_id
 
 
 def reaches(group: dist.ProcessGroup | None, device: torch.device) -> bool:
@@ -40,7 +40,8 @@ def average(
         starts = counts.cumsum(0) - counts + size * np.arange(ranks)
         terms = counts.cumsum() - counts.ravel()
         rows = np.repeat(starts.ravel() - terms, counts.ravel()) + np.arange(counts.sum())
-        return sum_by_id([[*map(Part, table)] for table in ids], received.view(-1, dim), rows.astype(np.int32))
+        plan = SumPlan([[*map(Part, table)] for table in ids], Shipment(device), rows.astype(np.int32))
+        return sum_by_id(plan, received.view(-1, dim))
 
 
 def _ranges(gradients: list[Placed]) -> list[torch.Tensor]:
