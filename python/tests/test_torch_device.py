@@ -19,7 +19,10 @@ SELECTION = {
     "device/check_rules.py": "",
     "device/check_pools.py": "the_bits_do_not_depend_on_memory_or_commits[4] "
     "a_step_between_commits_moves_no_row_and_costs_the_same_for_any_number_of_tables "
-    "a_scaler_skips_the_step_with_an_infinite_row ids_that_forward_computes_and_moves_together_take_one_wait",
+    "a_scaler_skips_the_step_with_an_infinite_row other_threads_locate_and_plan_a_step_with_predicted_ids "
+    "rows_that_leave_the_device_after_they_were_located_come_again",
+    "device/check_device_ids.py": "ids_on_the_device_take_one_wait_for_all_tables[True] "
+    "any_code_may_begin_to_run_between_two_lookups an_output_is_a_plain_tensor_after_the_last_lookup",
     "device/check_retrieval.py": "",
     "device/check_repeatable.py": "",
     "device/check_streams.py": "",
@@ -43,6 +46,7 @@ LONG_SELECTION = {
     "device/check_lightning_scaler.py": "",
     "device/check_resident.py": "",
     "device/check_pools.py": "",
+    "device/check_device_ids.py": "",
 }
 #: The simulated device has neither sparse nor complex tensors. ``options1`` has ``sparse=True``.
 EXCLUDED = "not (options1 or complex or imaginary or rotations)"

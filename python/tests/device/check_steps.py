@@ -105,7 +105,7 @@ def test_a_step_has_the_cpus_result_and_little_traffic(small, name, tmp_path, op
 
 
 @counted
-def test_ids_on_the_device_take_a_wait_for_each_lookup(small, name):
+def test_ids_on_the_device_take_a_wait_for_each_output_that_is_used_at_once(small, name):
     class Fields(Clicks):
         def forward(self, fields):
             return sum(table(fields[at]).sum() for at, table in enumerate(self.tables))

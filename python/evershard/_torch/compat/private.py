@@ -6,14 +6,16 @@ import contextvars
 import operator
 import sys
 from collections import OrderedDict
-from collections.abc import Callable, Iterable
-from typing import Any
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, TypeVar
 
 import torch
 import torch.distributed as dist
 from torch import nn
 from torch.autograd import Variable
 from torch.utils._mode_utils import no_dispatch as no_dispatch
+from torch.utils._pytree import tree_leaves as tree_leaves
+from torch.utils._pytree import tree_map_only as tree_map_only
 from torch.utils._pytree import tree_unflatten as tree_unflatten
 from torch.utils.data import DataLoader
 
@@ -22,12 +24,15 @@ from evershard._torch.compat.uncompiled import untraced as untraced
 
 # Tensors.
 
+Subclass = TypeVar("Subclass", bound=torch.Tensor)
 version_of = operator.attrgetter("_version")
 base_of = operator.attrgetter("_base")
 make_subclass = torch.Tensor._make_subclass
 #: Takes a function, ``()``, its arguments and keywords, and calls it without ``__torch_function__``.
 call_plainly = torch._C._disabled_torch_function_impl
 is_tracing = torch._C._is_tracing
+#: Whether a function of ``torch.func`` is running.
+is_transforming = torch._C._are_functorch_transforms_active
 unsafe_view = torch.ops.aten._unsafe_view.default
 # The operator without its Python wrapper.
 unsafe_view = getattr(unsafe_view, "_op", unsafe_view)
@@ -41,6 +46,25 @@ WITHOUT_VALUES = ("_is_view", "_has_compatible_shallow_copy_type")
 
 def storage_addresses(tensors: Iterable[torch.Tensor]) -> list[int]:
     return [tensor.untyped_storage()._cdata for tensor in tensors]
+
+
+def without_memory(kind: type[Subclass], shape: Sequence[int], like: torch.Tensor) -> Subclass:
+    """A tensor for which ``__torch_dispatch__`` does everything. Native code that asks for its address raises."""
+    tensor = torch.Tensor._make_wrapper_subclass(kind, shape, dtype=like.dtype, device=like.device)
+    torch._C._set_throw_on_mutable_data_ptr(tensor)
+    return tensor
+
+
+def is_held_natively(tensor: torch.Tensor) -> bool:
+    """Whether more than its Python object refers to it."""
+    with torch._C.DisableTorchFunction():
+        return bool(tensor._use_count() > 1)
+
+
+def exchange(one: torch.Tensor, other: torch.Tensor) -> None:
+    """Gives each object the other's tensor and class. Neither may be held natively."""
+    torch._C._swap_tensor_impl(one, other)
+    one.__class__, other.__class__ = other.__class__, one.__class__
 
 
 def is_dtensor(value: Any) -> bool:
@@ -77,6 +101,14 @@ pass_number: Callable[[], int] = torch._C._current_graph_task_id
 def context_of_pass() -> contextvars.Context | None:
     """That of the thread that started the running backward pass. Only recent versions of PyTorch pass it on."""
     return torch._C._get_obj_in_tls("context") if torch._C._is_key_in_tls("context") else None
+
+
+def has_saved_tensor_hooks() -> bool:
+    try:
+        with torch.autograd.graph.disable_saved_tensors_hooks(""):
+            return False
+    except RuntimeError:
+        return True
 
 
 def at_end_of_pass(callback: Callable[[], None]) -> None:

@@ -28,3 +28,4 @@ from evershard._torch.device.pooling import (
     sum_gradients,
 )
 from evershard._torch.device.pools import Lookup, Pools, can_hold_rows
+from evershard._torch.device.promises import Promise

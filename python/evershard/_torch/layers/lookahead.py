@@ -6,7 +6,7 @@ this client has written since.
 
 In a pipeline, a call also prepares the outputs of its lookups, with one autograd node. A lookup then only compares its
 ids and its module's settings with the expected ones, and takes its output. Without gradients, the outputs are
-pulled directly (evaluation.py).
+pulled directly (evaluation.py). Lookups of ids on a device may wait for each other (deferred.py).
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import contextlib
 import functools
 import itertools
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -25,7 +25,7 @@ from torch import nn
 from evershard._torch.compat.private import eager, is_under_compile, untraced
 from evershard._torch.device import Distinct, Operands, Outputs, Path, gather
 from evershard._torch.grad import Tracked, absent, hand_over, is_spawning, track_together
-from evershard._torch.layers import compiled_layers, evaluation
+from evershard._torch.layers import compiled_layers, deferred, evaluation
 from evershard._torch.pull import Key, Plan, Prediction, Step, ahead, key_of, state_without_wrappers
 from evershard._torch.ranks import world_size
 from evershard.timing import OTHER, Span, timed
@@ -55,6 +55,11 @@ class _State(threading.local):
         #: The modules that have had a lookup in `prepared` or `outputs`.
         self.modules: set[Any] = set()
         self.operands: Operands | None = None
+        #: That of the outermost call, unless ``torch.compile`` watches it.
+        self.deferred: deferred.Call | None = None
+        self.is_compiled = False
+        #: Whether the calls should expect the lookups that come now.
+        self.learns = True
 
 
 _state = _State()
@@ -73,6 +78,7 @@ class Lookahead:
         self.module, self.plan = module, Plan(known)
         #: The inputs that the last call used as offsets or weights on a device.
         self.operands: list[Path] = []
+        self.habits = deferred.Habits()
 
     def attach(self) -> None:
         """Copies and pickles of the module leave it out, because they are plain models."""
@@ -81,10 +87,10 @@ class Lookahead:
 
     def __getstate__(self) -> dict[str, Any]:
         """A copy learns its own plan."""
-        return {**vars(self), "plan": [], "operands": [], "has_exposed_layers": False}
+        return {**vars(self), "plan": [], "operands": [], "habits": None, "has_exposed_layers": False}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update(state, plan=Plan(), operands=[])
+        vars(self).update(state, plan=Plan(), operands=[], habits=deferred.Habits())
 
     @property
     def __wrapped__(self) -> Any:
@@ -153,7 +159,8 @@ def take_prepared(module: Any, input: Any) -> torch.Tensor | None:
     found, _, writes = state.pulled[key]
     if terms != module._request_terms() or ahead.is_stale(module, found, writes):
         return None
-    prediction.confirmed.update(steps)
+    if state.learns:
+        prediction.confirmed.update(steps)
     module._check_handle()
     output = hand_over(tracked, module.training, shape)
     _use(key)
@@ -178,7 +185,27 @@ def lookup(module: Any, ids: np.ndarray) -> tuple[Distinct, np.ndarray | None]:
     return pulled[:2]
 
 
+def deferring_call() -> deferred.Call | None:
+    return _state.deferred
+
+
+@contextlib.contextmanager
+def pulling_together(lookups: Sequence[tuple[Any, np.ndarray]], learns: bool) -> Iterator[None]:
+    """Reads the rows of the block's lookups in one round trip. Unless it `learns`, later calls do not expect them."""
+    state = _state
+    if state.calls:
+        keys = dict.fromkeys(key_of(*one) for one in lookups)
+        _pull([key for key in keys if key not in state.pulled and key not in state.outputs])
+    before, state.learns = state.learns, learns
+    try:
+        yield
+    finally:
+        state.learns = before
+
+
 def _learn(key: Key) -> None:
+    if not _state.learns:
+        return
     predictions = [prediction for _, prediction in _state.calls]
     # A call that predicted the lookup keeps it; otherwise the outermost call that has the ids takes it.
     if len(predictions) > 1:
@@ -200,6 +227,8 @@ def on_device(tensor: Any, device: torch.device) -> torch.Tensor | None:
 
 def discard_rows() -> None:
     """Called for a write to a weight, which another rank may make for this one."""
+    if _state.deferred is not None:
+        _state.deferred.interrupt()
     _state.pulled.clear()
     _state.prepared.clear()
     _state.outputs.clear()
@@ -215,7 +244,8 @@ def _use(key: Key) -> None:
 
 @untraced
 def _depth(owner: Lookahead) -> int:
-    if not (_state.calls or owner.has_exposed_layers) and is_under_compile():
+    _state.is_compiled = bool(is_under_compile())
+    if _state.is_compiled and not (_state.calls or owner.has_exposed_layers):
         owner.has_exposed_layers = True
         eager(compiled_layers.expose)(owner.module)
     return len(_state.calls)
@@ -225,6 +255,8 @@ def _depth(owner: Lookahead) -> int:
 def _enter(owner: Lookahead, arguments: tuple) -> None:
     with Span("lookup"):
         prediction = Prediction(arguments, owner.plan, ahead.batch_prediction())
+        if not (_state.calls or _state.is_compiled):
+            _state.deferred = deferred.Call(owner.habits)
         _state.calls.append((owner, prediction))
         wanted, pulled, outputs = list(prediction.expected()), _state.pulled, _state.outputs
         if pulled or outputs:
@@ -239,6 +271,15 @@ def _enter(owner: Lookahead, arguments: tuple) -> None:
 @eager
 @timed(OTHER)
 def _leave(caller: Lookahead, depth: int) -> None:
+    try:
+        if not depth and (call := _state.deferred) is not None:
+            _state.deferred = None
+            call.end()
+    finally:
+        _end_calls(caller, depth)
+
+
+def _end_calls(caller: Lookahead, depth: int) -> None:
     for owner, prediction in _state.calls[depth:]:
         owner.plan.update(prediction)
     if not depth and _state.operands is not None:

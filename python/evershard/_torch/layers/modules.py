@@ -12,7 +12,7 @@ import torch
 from evershard._torch.compat.private import eager
 from evershard._torch.device import Distinct, download, repeatable
 from evershard._torch.grad import Request, run
-from evershard._torch.layers.lookahead import lookup, on_device, take_prepared
+from evershard._torch.layers.lookahead import deferring_call, lookup, on_device, pulling_together, take_prepared
 from evershard._torch.layers.rows import Rows, ids_of
 from evershard._torch.pull import ahead
 from evershard.timing import OTHER, Span
@@ -121,6 +121,10 @@ class Embedding(Rows):
             return None
         shape = found.inverse.shape
         return self._unchecked_request(found, functools.partial(_embed, self, shape), (shape,))
+
+    def _output_shape(self, input: torch.Tensor) -> tuple[int, ...] | None:
+        """None unless the lookup may be deferred."""
+        return (*input.shape, self.embedding_dim) if _may_wait(self, input) else None
 
     def forward(self, input: Any) -> torch.Tensor:
         """Rows of ``input`` (integer tensor or array of any shape): ``[*input.shape, dim]``."""
@@ -250,6 +254,15 @@ class EmbeddingBag(Rows):
                 layout = ((len(bounds) - 1,), bounds, self.mode == "mean")
         return ids, compute, layout, *sent.values()
 
+    def _output_shape(self, input: torch.Tensor, offsets: torch.Tensor | None, weights: object) -> tuple | None:
+        """None unless the lookup may be deferred."""
+        if not _may_wait(self, input) or not (weights is None or type(weights) is torch.Tensor):
+            return None
+        if offsets is None:
+            return (len(input), self.embedding_dim) if input.dim() == 2 else None
+        is_flat = input.dim() == 1 and type(offsets) is torch.Tensor and offsets.dim() == 1 and len(offsets) > 0
+        return (len(offsets) - self.include_last_offset, self.embedding_dim) if is_flat else None
+
     def forward(
         self, input: Any, offsets: Any = None, per_sample_weights: torch.Tensor | None = None
     ) -> torch.Tensor:
@@ -281,11 +294,31 @@ def _can_be_sent(weights: torch.Tensor) -> bool:
     return weights.is_cpu and not weights.requires_grad and weights.dtype in (torch.float32, torch.float16)
 
 
+def _may_wait(module: Rows, ids: torch.Tensor) -> bool:
+    """Whether they are on the module's device, and their lookup writes no row."""
+    return ids.device == module.weight_handle.like.device and ids.dtype in _ID_DTYPES and module.max_norm is None
+
+
+_FORWARDS = (Embedding.forward.__code__, EmbeddingBag.forward.__code__)
+
+
 @eager
 def _forward(module: Any, *arguments: Any) -> torch.Tensor:
     with Span(OTHER):
-        output = take_prepared(module, arguments[0])
+        call = deferring_call()
+        output = None if call is None else call.look_up(module, arguments, _look_up_series, _FORWARDS)
+        return _look_up(module, arguments) if output is None else output
+
+
+def _look_up(module: Any, arguments: tuple) -> torch.Tensor:
+    output = take_prepared(module, arguments[0])
     return look_up_each([(module, arguments)])[0] if output is None else output
+
+
+def _look_up_series(lookups: Sequence[tuple[Any, tuple]], learns: bool) -> list[torch.Tensor]:
+    """Each gets an autograd node of its own, because a model under DDP may use only some of them."""
+    with Span("lookup"), pulling_together([(module, ids_of(given[0])[0]) for module, given in lookups], learns):
+        return [_look_up(module, given) for module, given in lookups]
 
 
 def look_up_each(lookups: Sequence[tuple[Any, tuple]]) -> list[torch.Tensor]:
