@@ -135,16 +135,16 @@ class _Walk(pickle.Pickler):
         """A long run of numbers or texts is compared by their addresses."""
         if len(items) < PIECE_ITEMS:
             return list(items)
+        self._item_cost += _ITEM_COST * len(items)
+        # Another thread may change the container. Only a new piece is sliced, because that touches each item.
+        copy = items if type(items) is list else tuple(items)
+        addresses = memory.addresses_in_list(copy) if isinstance(copy, list) else memory.addresses_in(copy)
         found: list[object] = []
-        # Another thread may change the container. A slice of the copy would touch each item twice more.
-        copy = tuple(items)
-        addresses = memory.addresses_in(copy)
-        self._item_cost += _ITEM_COST * len(copy)
-        for start in range(0, len(copy), PIECE_ITEMS):
+        for start in range(0, len(addresses) // 8, PIECE_ITEMS):
             end = start + PIECE_ITEMS
-            piece = _pieces.get(addresses[8 * start : 8 * end]) or _piece_of(copy[start:end], self._known)
+            piece = _pieces.get(addresses[8 * start : 8 * end]) or _piece_of(tuple(copy[start:end]), self._known)
             self._held.append(piece)
-            found.append(copy[start:end] if piece is None else id(piece))
+            found.append(tuple(copy[start:end]) if piece is None else id(piece))
         return found
 
     def _of_tensor(self, tensor: torch.Tensor) -> object:

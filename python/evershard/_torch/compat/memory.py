@@ -10,6 +10,7 @@ import array
 import bisect
 import ctypes
 import functools
+import operator
 import os
 import sys
 from collections.abc import Iterator, Sequence
@@ -20,6 +21,9 @@ import numpy as np
 _writev = ctypes.PyDLL(None).writev
 _writev.argtypes = (ctypes.c_int, ctypes.c_void_p, ctypes.c_int)
 _writev.restype = ctypes.c_ssize_t
+_bytes_at = ctypes.PyDLL(None).PyBytes_FromStringAndSize
+_bytes_at.argtypes = (ctypes.c_void_p, ctypes.c_ssize_t)
+_bytes_at.restype = ctypes.py_object
 #: What a pipe usually holds.
 PIECE_BYTES = 64 << 10
 
@@ -54,6 +58,26 @@ def span_of_array(values: np.ndarray) -> range:
 def addresses_in(items: tuple[object, ...]) -> bytes:
     """The ``id()`` of each item. CPython has them in the tuple's memory, which is far faster to read."""
     return _words_in(items) if _has_words() else array.array("Q", map(id, items)).tobytes()
+
+
+def addresses_in_list(items: list[object]) -> bytes:
+    """The same without a copy of the list, which would touch the memory of each item."""
+    return _words_of(items) if _lists_have_words() else addresses_in(tuple(items))
+
+
+def _words_of(items: list[object]) -> bytes:
+    """No bytecode runs between the reads of the list's length, pointer and words, so no other thread resizes it."""
+    pointer = ctypes.c_void_p.from_address(id(items) + list.__basicsize__ - 2 * tuple.__itemsize__)
+    sizes = map(operator.mul, map(len, [items]), [tuple.__itemsize__])
+    return bytes(next(map(_bytes_at, [pointer], sizes)))
+
+
+@functools.cache
+def _lists_have_words() -> bool:
+    """The pointer and the capacity must end a list, and threads must share a lock."""
+    probe: list[object] = [None, "text", []]
+    is_usual = _has_words() and "t" not in sys.abiflags and list.__basicsize__ == object.__basicsize__ + 24
+    return is_usual and _words_of(probe) == _words_in(tuple(probe))
 
 
 def _words_in(items: tuple[object, ...]) -> bytes:
