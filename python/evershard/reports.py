@@ -42,7 +42,7 @@ class Report:
         self.findings = fields["findings"]
         self.tables = fields["tables"]
         self.layers = fields["layers"]
-        self._fields = fields
+        self._whole = fields
         self._text = text
         self._page = page
 
@@ -54,7 +54,7 @@ class Report:
 
     def to_json(self) -> str:
         """The whole report, as ``--output json`` prints it."""
-        return json.dumps(self._fields, indent=2)
+        return json.dumps(self._whole, indent=2)
 
     def write_html(self, path: str | os.PathLike[str]) -> None:
         """Writes the report as one page with plots, which needs no other file and no network."""
