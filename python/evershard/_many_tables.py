@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator, Sequence
+from typing import cast
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
@@ -13,6 +14,9 @@ from evershard.arrays import as_ids
 from evershard.catalog import SCHEDULED, Definition
 from evershard.cluster import Cluster, native_definition
 from evershard.table import Table
+
+#: Rows, and which of them exist.
+Pulled = tuple[NDArray[np.float32], NDArray[np.bool_]]
 
 
 def find(cluster: Cluster, names: Sequence[str]) -> list[Table | None]:
@@ -48,13 +52,19 @@ def looking_up(cluster: Cluster, refused: Sequence[str]) -> Iterator[None]:
 
 def existing(requests: Sequence[tuple[Table, ArrayLike]]) -> list[NDArray[np.bool_]]:
     """For each table and its flat ids, which of these rows exist."""
+    return [exists for _, exists in pull_with_exists(requests)]
+
+
+def pull_with_exists(requests: Sequence[tuple[Table, ArrayLike]]) -> list[Pulled]:
+    """As ``Table.pull`` with ``return_exists``, for each table and its flat ids."""
     if not requests:
         return []
     cluster = requests[0][0].cluster
     native = cluster._settled()
     if cluster._catalog.trailing_rows or any(residents.serving(cluster, table.name) for table, _ in requests):
-        return [table.pull(ids, return_exists=True)[1].reshape(-1) for table, ids in requests]
-    return list(native.existing([(table._in(cluster, native), as_ids(ids)[0]) for table, ids in requests]))
+        return [cast(Pulled, table.pull(ids, return_exists=True)) for table, ids in requests]
+    pulled = native.pull_with_exists([(table._in(cluster, native), as_ids(ids)[0]) for table, ids in requests])
+    return [(rows.reshape(-1, table.dim), exists) for (table, _), (rows, exists) in zip(requests, pulled)]
 
 
 def assign(items: Sequence[tuple[Table, ArrayLike, ArrayLike]]) -> None:

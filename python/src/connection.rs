@@ -106,12 +106,12 @@ impl Connection {
         many_tables::assign(py, self, &items)
     }
 
-    fn existing<'py>(
+    fn pull_with_exists<'py>(
         &self,
         py: Python<'py>,
         items: Vec<(Bound<'py, TableHandle>, Ids<'py>)>,
-    ) -> PyResult<Vec<Exists<'py>>> {
-        many_tables::existing(py, self, &items)
+    ) -> PyResult<Vec<(Rows<'py>, Exists<'py>)>> {
+        many_tables::pull_with_exists(py, self, &items)
     }
 
     fn create_tensors(&self, py: Python<'_>, tensors: Vec<Tensor>) -> PyResult<Vec<TensorHandle>> {

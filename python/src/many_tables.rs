@@ -1,12 +1,12 @@
 //! Opens and fills the tables of a model together.
 
 use evershard::{Table, many_tables};
-use numpy::PyArray1;
+use numpy::{PyArray1, PyArrayMethods};
 use pyo3::prelude::*;
 
 use crate::connecting::Connection;
 use crate::definitions;
-use crate::parts::{Floats, Ids};
+use crate::parts::{Floats, Ids, Rows, aligned_rows};
 use crate::table_handle::TableHandle;
 
 type Handles = Vec<Option<TableHandle>>;
@@ -40,15 +40,24 @@ pub(crate) fn assign<'py>(
     connection.run(py, many_tables::assign(&rows))
 }
 
-pub(crate) fn existing<'py>(
+/// The flat rows of each table, and which of them exist.
+pub(crate) fn pull_with_exists<'py>(
     py: Python<'py>,
     connection: &Connection,
     items: &[(Bound<'py, TableHandle>, Ids<'py>)],
-) -> PyResult<Vec<Bound<'py, PyArray1<bool>>>> {
-    let mut rows = Vec::with_capacity(items.len());
+) -> PyResult<Vec<(Rows<'py>, Bound<'py, PyArray1<bool>>)>> {
+    let mut results = Vec::with_capacity(items.len());
     for (table, ids) in items {
-        rows.push((table.get().table()?, ids.as_slice()?));
+        results.push(aligned_rows(py, ids.as_slice()?.len() * table.get().table()?.dim())?);
     }
-    let flags = connection.run(py, many_tables::existing(&rows))?;
-    Ok(flags.iter().map(|flags| PyArray1::from_iter(py, flags.iter().map(|flag| *flag != 0))).collect())
+    let mut targets = results.iter().map(PyArrayMethods::try_readwrite).collect::<Result<Vec<_>, _>>()?;
+    let mut pulls = Vec::with_capacity(items.len());
+    for ((table, ids), target) in items.iter().zip(&mut targets) {
+        pulls.push((table.get().table()?, ids.as_slice()?, target.as_slice_mut()?));
+    }
+    let floats = pulls.iter().map(|(_, _, out)| out.len()).sum();
+    let flags = connection.transfer(py, floats, many_tables::pull_with_exists(&mut pulls))?;
+    drop(targets);
+    let exists = flags.iter().map(|flags| PyArray1::from_iter(py, flags.iter().map(|flag| *flag != 0)));
+    Ok(results.into_iter().zip(exists).collect())
 }

@@ -69,6 +69,20 @@ def test_every_reader_scores_a_new_id_as_zeros(team, tmp_path, kind, resident):
         torch.testing.assert_close(found, expected, atol=1e-7, rtol=0)
 
 
+@pytest.mark.parametrize("kind", [Pair, Single])
+def test_an_evaluation_pulls_its_rows_once(team, monkeypatch, kind):
+    with est.Run(team, "items", kind(), RULE, convert=OPEN) as run:
+        for ids in run.batches(SEEN):
+            learn(run, ids)
+    expected = run.materialize().eval()(ASKED)
+    reader = est.load(team, "items", kind())
+    # The request that asks which rows exist has brought them.
+    monkeypatch.delattr(es.Cluster, "pull_many")
+    with torch.no_grad():
+        for _ in range(3):
+            torch.testing.assert_close(reader(ASKED), expected, atol=1e-7, rtol=0)
+
+
 def test_training_in_eval_mode_starts_from_the_initial_values(team):
     def train(name, mode):
         with est.Run(team, name, Pair().train(mode), RULE, convert=OPEN, fresh=True) as run:

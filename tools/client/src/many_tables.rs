@@ -6,7 +6,8 @@ use evershard_proto::push_body::Operation;
 use evershard_proto::v1::TableDefinition;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 
-use crate::pull::{PullOptions, Wanted, pull_each};
+use crate::batch::get_row;
+use crate::pull::{PullOptions, Wanted, check_output, pull_each};
 use crate::push::{self, PushOptions};
 use crate::{Client, Error, Table};
 
@@ -53,16 +54,21 @@ pub async fn assign(rows: &[(&Table, &[u64], &[f32])]) -> Result<(), Error> {
     push::begin(&first.bound.inner, &contents, options).await?.wait().await.map(drop)
 }
 
-/// For each table of one client, a byte per id: 1 if the row exists.
+/// Pulls from tables of one client. Returns a byte per id of each table: 1 if the row exists.
 ///
 /// # Errors
 /// As [`Table::pull`].
-pub async fn existing(rows: &[(&Table, &[u64])]) -> Result<Vec<Vec<u8>>, Error> {
-    let Some((first, _)) = rows.first() else { return Ok(Vec::new()) };
-    let mut wanted = Vec::with_capacity(rows.len());
-    for (table, ids) in rows {
+pub async fn pull_with_exists(pulls: &mut [(&Table, &[u64], &mut [f32])]) -> Result<Vec<Vec<u8>>, Error> {
+    let Some(&(first, _, _)) = pulls.first() else { return Ok(Vec::new()) };
+    let mut wanted = Vec::with_capacity(pulls.len());
+    for &(table, ids, ref out) in &*pulls {
+        check_output(ids, table.dim(), out)?;
         wanted.push(Wanted::all((table.number(), table.name()), table.dim(), ids));
     }
     let options = PullOptions { want_exists: true, ..PullOptions::default() };
-    Ok(pull_each(&first.bound.inner, &wanted, options, |_, _, _| ()).await?.exists)
+    let take = |position: usize, place: usize, row: &[u8]| {
+        let (table, _, out) = &mut pulls[position];
+        get_row(&mut out[place * table.dim()..][..table.dim()], row);
+    };
+    Ok(pull_each(&first.bound.inner, &wanted, options, take).await?.exists)
 }

@@ -31,8 +31,11 @@ def applies(member: Member, is_training: bool) -> bool:
     return not takes_gradient or (member.effective_run() is not None and ahead.engine_of(table.cluster) is None)
 
 
-def find(lookups: Sequence[Distinct]) -> None:
-    """Sets their `exists`. It precedes the read, so a row that is created in between does not show initial values."""
+def find(lookups: Sequence[Distinct], is_read_next: bool = True) -> None:
+    """Sets their `exists`, and leaves the rows that came with it for the next read.
+
+    It precedes the read, so a row that is created in between does not show initial values.
+    """
     unknown = [found for found in lookups if found.exists is None]
     for found in unknown:
         _require_last_step(found.table)
@@ -40,8 +43,17 @@ def find(lookups: Sequence[Distinct]) -> None:
             found.exists = found.table.pull(found.ids, return_exists=True, **found.terms)[1]
     for cluster in {found.table.cluster for found in unknown}:
         together = [found for found in unknown if not found.terms and found.table.cluster is cluster]
-        for found, exists in zip(together, _many_tables.existing([(one.table, one.ids) for one in together])):
+        pulled = _many_tables.pull_with_exists([(one.table, one.ids) for one in together])
+        for found, (rows, exists) in zip(together, pulled):
             found.exists = exists
+            if is_read_next and _awaits_plain_pull(found):
+                found.rows = rows
+
+
+def _awaits_plain_pull(found: Distinct) -> bool:
+    if found.placement is not None or found.ahead is not None or found.rows is not None:
+        return False
+    return not has_result(found.table)
 
 
 def zeroed(found: Distinct, rows: torch.Tensor) -> torch.Tensor:
@@ -52,7 +64,8 @@ def zeroed(found: Distinct, rows: torch.Tensor) -> torch.Tensor:
     found.gathered = None
     # The padding may follow the rows.
     is_absent = np.append(~found.exists, False)[found.inverse] if found.is_direct else ~found.exists
-    return rows.masked_fill(upload([is_absent], rows.device)[0].view(*rows.shape[:-1], 1), 0)
+    (places,) = upload([np.flatnonzero(is_absent)], rows.device)
+    return rows.reshape(-1, rows.shape[-1]).index_fill(0, places, 0).view(rows.shape)
 
 
 def _require_last_step(table: Table) -> None:

@@ -103,7 +103,7 @@ def rows_for(
         if request.found is not None and absent.applies(request.member, training[at])
     }
     if evaluated:
-        absent.find([*evaluated.values()])
+        absent.find([*evaluated.values()], is_read_next=pulled is None)
     values = list(pull(requests) if pulled is None else pulled)
     for at, found in evaluated.items():
         if found.placement is None:

@@ -58,7 +58,7 @@ def pull_outputs(keys: Iterable[Key], steps: Mapping[Key, Iterable[Step]]) -> di
     absent.find([one for (module, _), one in zip(lookups, found) if absent.applies(module, module.training)])
     ahead.settle(cluster, found)
     writes = ahead.write_count(cluster)
-    pulled = ahead.read_settled(cluster, [(one.table, one.ids, None) for one in found])
+    pulled = ahead.read_settled(cluster, [(one.table, one.ids, one) for one in found])
     for one, rows in zip(found, pulled):
         if one.exists is not None:
             rows[~one.exists] = 0
