@@ -4,6 +4,7 @@
     python examples/daily.py try 4 --rate 0.02 ...     trains day 4 in a fork
     python examples/daily.py promote ...               replaces the run with that fork
     python examples/daily.py rewind 2 ...              goes back to the end of day 2
+    python examples/daily.py report 2 ...              says what day 2 has changed, and writes day-2.html
     python examples/daily.py release 2 ...             serves day 2 in the channel production; an earlier day rolls back
     python examples/daily.py forget user-7 ...         removes that user's row for good
     python examples/daily.py erase ...                 takes the forgotten rows out of the checkpoints' files
@@ -103,6 +104,12 @@ def save(cluster: es.Cluster, url: str, name: str) -> None:
         cluster.checkpoint(url, name)
 
 
+def report(cluster: es.Cluster, url: str, name: str, day: int) -> None:
+    changes = es.compare(f"day-{day - 1}", f"day-{day}", url, run=name, namespace=cluster.namespace)
+    print(changes)
+    changes.write_html(f"day-{day}.html")
+
+
 def release(cluster: es.Cluster, url: str, name: str, day: int) -> None:
     """Scores the day's checkpoint on the next day's clicks, and serves it."""
     model = est.load(url, name, Model(day), checkpoint=f"day-{day}", namespace=cluster.namespace)
@@ -116,7 +123,8 @@ def release(cluster: es.Cluster, url: str, name: str, day: int) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("command", choices=["train", "try", "promote", "rewind", "release", "forget", "erase"])
+    commands = ["train", "try", "promote", "rewind", "report", "release", "forget", "erase"]
+    parser.add_argument("command", choices=commands)
     parser.add_argument("what", nargs="?", default="1", help="a day from 1, or a user")
     parser.add_argument("--endpoints", default="http://127.0.0.1:7400", help="comma-separated server addresses")
     parser.add_argument("--name", default="daily", help="name of the run")
@@ -135,6 +143,8 @@ def main() -> None:
             cluster.fork(trial, name, replace=True, url=options.checkpoints)
         elif options.command == "rewind":
             cluster.rewind(name, checkpoint=f"day-{options.what}", url=options.checkpoints)
+        elif options.command == "report":
+            report(cluster, options.checkpoints, name, int(options.what))
         elif options.command == "release":
             release(cluster, options.checkpoints, name, int(options.what))
         elif options.command == "forget":

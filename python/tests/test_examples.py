@@ -151,6 +151,8 @@ def test_the_daily_model_changes_and_repeats_its_days_after_a_fork_and_a_rewind(
     days = [daily("train", day) for day in "123"]
     assert figure("loss", days[2]) < figure("loss", days[1]) < figure("loss", days[0])
     assert days[2].startswith("step 120, 500 users"), "the users who came only on day 1 have expired"
+    monkeypatch.chdir(tmp_path)
+    assert "user" in daily("report", "3") and "<svg" in (tmp_path / "day-3.html").read_text()
     assert daily("try", "3") == days[2]
     daily("rewind", "2")
     assert daily("train", "3") == days[2]

@@ -68,7 +68,7 @@ class Run:
             a `staleness` of 0.
         resident: whether the run keeps its rows in this process, updates them there, and commits about once a second.
             A restart repeats the steps since that commit. That is the default, except for the runs that
-            docs/guide/resident-rows.md lists, for most of which True raises `InvalidArgument`. With False the run is
+            docs/reference/stepwise.md lists, for most of which True raises `InvalidArgument`. With False the run is
             *stepwise*: each step is a commit. On a CPU the bits are the same.
         cache_bytes: the memory for resident rows with their optimizer state, on each rank. By default, the ranks of a
             host share a quarter of what is free.
