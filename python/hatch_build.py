@@ -78,6 +78,8 @@ def compile_release(root: Path) -> Path:
     target = root / (os.environ.get("CARGO_TARGET_DIR") or "target")
     # An abi3 module needs no interpreter. Without one, PyO3 is not recompiled for each environment.
     env = {**os.environ, "CARGO_TARGET_DIR": str(target), "PYO3_NO_PYTHON": "1"}
+    # By default, jemalloc also compiles each file to list its symbols, and for an archive that nothing links.
+    env["MAKEFLAGS"] = "C_OBJS= C_SYMS="
     config = root / ".cargo/config.toml"
     if config.exists() and b"# Written by make setup." in config.read_bytes():
         # Its flags would put this machine's cache on each program's library path. The variable overrides them.

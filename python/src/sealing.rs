@@ -4,10 +4,10 @@
 
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
-use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
-use ring::error::Unspecified;
-use ring::hkdf::{HKDF_SHA256, Prk, Salt};
-use ring::hmac;
+use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use aws_lc_rs::error::Unspecified;
+use aws_lc_rs::hkdf::{HKDF_SHA256, Prk, Salt};
+use aws_lc_rs::hmac;
 
 fn keys_of(key: &[u8]) -> Result<(hmac::Key, LessSafeKey), Unspecified> {
     let secret: Prk = Salt::new(HKDF_SHA256, b"evershard text").extract(key);

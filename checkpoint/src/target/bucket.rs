@@ -30,12 +30,6 @@ pub(super) fn open(
     variables: &[(String, String)],
     policy: Policy,
 ) -> Result<(Arc<Store>, Path), String> {
-    // This fails harmlessly if the process has a TLS provider already.
-    #[expect(
-        deprecated,
-        reason = "ring has no post-quantum key exchange, but aws-lc adds a minute to each build"
-    )]
-    let _ = rustls::crypto::ring::default_provider().install_default();
     let connector = Connector { policy, activity: Arc::default() };
     let mut settings = Settings::read(url.scheme(), variables)?;
     let (client, root) = connect(url, &settings, &connector)?;

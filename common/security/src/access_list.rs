@@ -149,7 +149,7 @@ fn check_name(name: &str) -> Result<(), SecurityError> {
 /// The SHA-256 of a token, in lower-case hexadecimal. Servers compare only hashes, so timing reveals nothing about a token.
 #[must_use]
 pub fn hash_token(token: &str) -> String {
-    hex(ring::digest::digest(&ring::digest::SHA256, token.as_bytes()).as_ref())
+    hex(aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, token.as_bytes()).as_ref())
 }
 
 pub(crate) fn hex(bytes: &[u8]) -> String {

@@ -218,7 +218,7 @@ impl Authority {
 
     fn new_token(&self, name: &str, permissions: Permissions) -> Result<Grant, SecurityError> {
         let random: [u8; 32] =
-            ring::rand::generate(&ring::rand::SystemRandom::new()).map_err(invalid)?.expose();
+            aws_lc_rs::rand::generate(&aws_lc_rs::rand::SystemRandom::new()).map_err(invalid)?.expose();
         let token = format!("es_{}", hex(&random));
         let Permissions { role, namespaces, expires_at } = permissions;
         let grant = Grant { name: name.to_owned(), role, sha256: hash_token(&token), expires_at, namespaces };

@@ -56,11 +56,7 @@ pub(crate) fn roots(path: &Path, text: &str) -> Result<Arc<RootCertStore>, Secur
 
 /// Prefers AES-128, the cheapest cipher on CPUs with AES instructions.
 pub(crate) fn provider() -> Arc<CryptoProvider> {
-    #[expect(
-        deprecated,
-        reason = "ring has no post-quantum key exchange, but aws-lc adds a minute to each build"
-    )]
-    let mut provider = rustls::crypto::ring::default_provider();
+    let mut provider = rustls::crypto::aws_lc_rs::default_provider();
     provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
     Arc::new(provider)
 }
