@@ -4,7 +4,7 @@
 //! stored log entries and reads stored manifests, which `tests/tidy.rs` enforces.
 
 /// The lowest version that a node serves: the newest of the previous release.
-pub const CLUSTER_VERSION_MIN: u32 = 14;
+pub const CLUSTER_VERSION_MIN: u32 = 15;
 /// The highest version that this build knows.
 pub const CLUSTER_VERSION_MAX: u32 = CLUSTER_VERSION_RESIDENT_ROWS;
 /// The cluster version that adds holds on tables, and commits that store the records of a span of steps.
@@ -16,9 +16,6 @@ pub const CLUSTER_VERSION_HISTORIES: u32 = 16;
 pub const CLUSTER_VERSION_TEXT_KEY: u32 = 16;
 /// The cluster version that adds forgotten ids, releases, and the marks between a job's direct writes.
 pub const CLUSTER_VERSION_RELEASES: u32 = 16;
-/// The cluster version that adds unique names for checkpoint files, lines of descent, guarded tables, saturating 16-bit
-/// weights and the checksums of sessions.
-pub const CLUSTER_VERSION_SAFE_DEFAULTS: u32 = 15;
 
 /// The cluster version that adds admission, eviction and dense tensors.
 pub const CLUSTER_VERSION_ROW_RULES: u32 = 1;
@@ -55,3 +52,6 @@ pub const CLUSTER_VERSION_IDENTITY: u32 = 10;
 pub const CLUSTER_VERSION_RESTING_SCHEDULES: u32 = 11;
 /// The cluster version that adds mirrors, the history and ancestry of jobs, and retention rules.
 pub const CLUSTER_VERSION_RUNS: u32 = 12;
+/// The cluster version that adds unique names for checkpoint files, lines of descent, guarded tables, saturating 16-bit
+/// weights and the checksums of sessions.
+pub const CLUSTER_VERSION_SAFE_DEFAULTS: u32 = 15;

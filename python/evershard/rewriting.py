@@ -1,6 +1,6 @@
 """Copies a table into a *draft* with another definition, which then takes the table's name at a worker's tick.
 
-This is private to the package, and needs cluster version 15.
+This is private to the package.
 """
 
 from __future__ import annotations

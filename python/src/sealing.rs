@@ -2,12 +2,12 @@
 //!
 //! The nonce is a keyed hash of the text, so equal text gives equal bytes. A commit can then find what has changed.
 
-use pyo3::exceptions::PyValueError;
-use pyo3::prelude::*;
 use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use aws_lc_rs::error::Unspecified;
 use aws_lc_rs::hkdf::{HKDF_SHA256, Prk, Salt};
 use aws_lc_rs::hmac;
+use pyo3::exceptions::PyValueError;
+use pyo3::prelude::*;
 
 fn keys_of(key: &[u8]) -> Result<(hmac::Key, LessSafeKey), Unspecified> {
     let secret: Prk = Salt::new(HKDF_SHA256, b"evershard text").extract(key);

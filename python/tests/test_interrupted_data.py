@@ -84,7 +84,7 @@ def assert_continues(cluster, steps, clock):
     assert_has_rows(cluster, [*steps, clock, clock + 1])
     shards = ctl(cluster, "scrub")["shards"]
     assert shards and all(shard["equal"] for shard in shards), shards
-    assert cluster.routing()["cluster_version"] >= 14
+    assert cluster.routing()["cluster_version"] >= 15
 
 
 def count_shards(cluster):
@@ -196,6 +196,6 @@ def test_a_majority_of_plain_servers_raises_the_version_before_it_is_ready(binar
         start(2)
         assert eventually(lambda: status_code(first_port + 1, "/readyz") == 200, 60)
         with es.connect(f"127.0.0.1:{first_port}") as cluster:
-            assert cluster.routing()["cluster_version"] == 14
+            assert cluster.routing()["cluster_version"] == 15
             train(cluster.endpoints, until=STEPS + 1)
             assert_has_rows(cluster, range(STEPS + 1))

@@ -119,20 +119,3 @@ def test_a_late_spare_of_a_failed_launch_does_not_wait_for_ever(submit):
     assert has_run(failed, status=1)
     late = submit(seats=2, conf="launch=7,timeout=0.5")
     assert not has_run(late, status=1) and "late spare of the job that has failed" in late.logs
-
-
-def test_a_launch_of_version_14_compares_layouts_and_gets_spares_after_a_raise(binary, submit, tmp_path, enter):
-    servers = enter(contextlib.closing(Servers(tmp_path)))
-    servers.start(1, Path(binary))
-    servers.endpoints = servers.urls[1]
-    options = ["--shards=1", "--replicas=1", f"--node=1={servers.urls[1]}", "--cluster-version=14"]
-    servers.ctl(Path(binary), "cluster", "init", *options)
-    cluster = enter(es.connect(servers.endpoints))
-    job = submit(hold=True, cluster=cluster, conf="lease=600,launch=7")
-    job.wait((job.folder / "ran").exists)
-    assert not has_run(submit("--nproc-per-node=2", cluster=cluster), status=1)
-    servers.ctl(Path(binary), "cluster", "raise-version", "--yes")
-    assert not has_run(submit("--nproc-per-node=2", cluster=cluster), status=1)
-    job.add_spare()
-    (job.folder / "hold").unlink()
-    job.assert_exit(0)

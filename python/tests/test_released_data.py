@@ -204,7 +204,7 @@ def assert_continues(cluster, released):
 
 def test_data_directories(released):
     with es.local(dir=released / "cluster", server_args=FLAGS) as cluster:
-        assert cluster.routing()["cluster_version"] >= 14
+        assert cluster.routing()["cluster_version"] >= 15
         assert_continues(cluster, released)
         if (released / "namespace.npy").exists():
             np.testing.assert_array_equal(train_namespace(cluster), np.load(released / "namespace.npy"))

@@ -56,8 +56,7 @@ pub(crate) fn with_tenants(
 }
 
 async fn attach(State(shared): State<Arc<Shared>>, mut request: Request, next: Next) -> Response {
-    let header = request.headers().get(METADATA).cloned();
-    let mut response = match scope_in(request.headers()) {
+    match scope_in(request.headers()) {
         Ok(scope) => {
             let call = request.extensions().get::<Call>().cloned();
             let grant = call.as_ref().map(|call| call.caller.grant());
@@ -67,10 +66,7 @@ async fn attach(State(shared): State<Arc<Shared>>, mut request: Request, next: N
             as_attempt(attempt.as_ref().and_then(|value| value.to_str().ok()), next.run(request)).await
         }
         Err(error) => Status::from(error).into_http(),
-    };
-    // Clients of 0.9.0 check this echo.
-    header.map(|header| response.headers_mut().insert(METADATA, header));
-    response
+    }
 }
 
 pub(super) fn scope_in(headers: &HeaderMap) -> Result<Scope, RequestError> {

@@ -6,12 +6,11 @@ use std::time::{Duration, Instant};
 use evershard_meta::state::serving;
 use evershard_model::{RowUse, TableSchema, UnfitWeight};
 use evershard_node::group::Proposer;
-use evershard_proto::cluster_version::CLUSTER_VERSION_SAFE_DEFAULTS;
 use evershard_proto::limits::PULL_REPLY_BYTES_MAX;
 use evershard_proto::namespace::split;
 use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::age_entry::Change;
-use evershard_proto::v1::{Consistency, CopyRowsReply, CopyRowsRequest, ErrorKind, InheritAge, MetaState};
+use evershard_proto::v1::{Consistency, CopyRowsReply, CopyRowsRequest, ErrorKind, InheritAge};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 
 use super::consistency::ReadTerms;
@@ -37,8 +36,8 @@ pub(super) async fn copy_rows(
     let schema = |table| replica.reader.check(table, &[]).map_err(|error| read_error(group, &error));
     let source = schema(request.source)?;
     let target = schema(request.target)?;
+    check(&source, &target, &request)?;
     let state = (handler.writes.known)();
-    check(&state, &source, &target, &request)?;
     handler.writes.check_copy(&state, group, &target)?;
     let deadline = Instant::now() + APPLIED_WITHIN;
     let range = replica.machine.rows().scope().range;
@@ -87,20 +86,12 @@ fn passing(error: RequestError) -> RequestError {
     }
 }
 
-fn check(
-    state: &MetaState,
-    source: &TableSchema,
-    target: &TableSchema,
-    request: &CopyRowsRequest,
-) -> Result<(), RequestError> {
+fn check(source: &TableSchema, target: &TableSchema, request: &CopyRowsRequest) -> Result<(), RequestError> {
     let refused = |kind, why: &str| {
         let what =
             format!("cannot copy table {:?} to {:?}: {why}", split(source.name()).1, split(target.name()).1);
         Err(RequestError::new(kind, what))
     };
-    if state.cluster_version < CLUSTER_VERSION_SAFE_DEFAULTS {
-        return refused(ErrorKind::Invalid, "finish the upgrade with `evershardctl cluster raise-version`");
-    }
     if source.definition().tensor != target.definition().tensor || source.is_loading() || target.is_loading()
     {
         return refused(

@@ -10,7 +10,7 @@ use evershard_node::error::RequestError;
 use evershard_node::group::{Proposer, expect_short_name};
 use evershard_node::replica::MetaView;
 use evershard_process::{now_ms, random_id};
-use evershard_proto::cluster_version::{CLUSTER_VERSION_HISTORIES, CLUSTER_VERSION_SAFE_DEFAULTS};
+use evershard_proto::cluster_version::CLUSTER_VERSION_HISTORIES;
 use evershard_proto::namespace::{Scope, split};
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
@@ -43,14 +43,6 @@ impl Discarding {
         let SwapRunRequest { name, job, tables, stopped_epoch, returning_job } = request;
         expect_short_name(&name)?;
         self.view.expect_current().await?;
-        if self.view.meta_state().cluster_version < CLUSTER_VERSION_SAFE_DEFAULTS {
-            let what = format!(
-                "run {:?} is unchanged, because keeping a discarded run needs cluster version {CLUSTER_VERSION_SAFE_DEFAULTS}: \
-                 finish the upgrade with `evershardctl cluster raise-version`, or delete the run with `evershardctl run remove`",
-                split(&name).1
-            );
-            return Err(RequestError::new(ErrorKind::Invalid, what));
-        }
         // A node drops the mirror of a job that is gone.
         self.mirrors.await_stored(&[job]).await;
         let scope = Scope::of(&name).narrowed_to(tables);

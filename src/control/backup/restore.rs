@@ -21,7 +21,6 @@ use evershard_meta::{jobs, namespaces, staging, table_restore};
 use evershard_node::error::RequestError;
 use evershard_node::replica::MetaView;
 use evershard_process::ticker::sleep_unless;
-use evershard_proto::cluster_version::CLUSTER_VERSION_SAFE_DEFAULTS;
 use evershard_proto::namespace::{Scope, split};
 use evershard_proto::run::is_named_for;
 use evershard_proto::state_table::is_local_state;
@@ -267,8 +266,7 @@ impl Restorer {
     ) -> Result<Vec<u32>, RequestError> {
         let state = self.view.meta_state();
         let is_missing = |name: &String| content.tables.iter().all(|table| table.name != *name);
-        let may_drop =
-            initiator == Initiator::Operator && state.cluster_version >= CLUSTER_VERSION_SAFE_DEFAULTS;
+        let may_drop = initiator == Initiator::Operator;
         let state_table = tables
             .iter()
             .find(|table| is_local_state(table))
@@ -287,7 +285,7 @@ impl Restorer {
     async fn record_line(&self, scope: &Scope, content: &Content) {
         let state = self.view.meta_state();
         let known = lines::first_maker(&state, scope).map_or_else(|| origin_of(&state), str::to_owned);
-        if state.cluster_version < CLUSTER_VERSION_SAFE_DEFAULTS || known == content.line() {
+        if known == content.line() {
             return;
         }
         let line = Line { namespace: scope.to_string(), first_maker: content.line() };

@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 use evershard_meta::jobs;
 use evershard_meta::state::find_table;
 use evershard_node::error::RequestError;
-use evershard_proto::cluster_version::CLUSTER_VERSION_SAFE_DEFAULTS;
 use evershard_proto::namespace::{Scope, split};
 use evershard_proto::run::{draft_name, is_named_for};
 use evershard_proto::v1::meta_command::Command;
@@ -29,10 +28,6 @@ impl Catalog {
             return self.finish_changes(deadline).await;
         }
         let state = self.view.meta_state();
-        if state.cluster_version < CLUSTER_VERSION_SAFE_DEFAULTS {
-            let what = "no table was replaced: finish the upgrade with `evershardctl cluster raise-version`";
-            return Err(RequestError::new(ErrorKind::Invalid, what));
-        }
         let job = request.worker.and_then(|worker| state.jobs.numbered(worker.job));
         let job = split(job.map_or("", jobs::name_of)).1;
         if let Some(other) =

@@ -21,12 +21,11 @@ use evershard_node::error::RequestError;
 use evershard_node::group::{Proposer, accepted, expect_short_name};
 use evershard_node::replica::MetaView;
 use evershard_process::ticker::sleep_unless;
-use evershard_proto::cluster_version::CLUSTER_VERSION_SAFE_DEFAULTS;
 use evershard_proto::namespace::Scope;
 use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
-    ActivateTable, CreateTable, ErrorKind, IdType, MetaState, MetaTable, RemoveTable, SetOptimizerRequest,
+    ActivateTable, CreateTable, ErrorKind, MetaState, MetaTable, RemoveTable, SetOptimizerRequest,
     SetRulesRequest, SetTableOptimizer, TableDefinition, TableDescription, TableKind,
 };
 use evershard_shard::memory::TABLE_BYTES;
@@ -69,7 +68,7 @@ impl Catalog {
         &self,
         mut definition: TableDefinition,
     ) -> Result<TableDescription, RequestError> {
-        definition.id_type = self.storable(definition.id_type);
+        definition.id_type = definition.id_type().into();
         let id_type = definition.id_type;
         let deadline = Instant::now() + DEADLINE;
         let is_tensor = self.validate(&definition)?.tensor().is_some();
@@ -94,12 +93,6 @@ impl Catalog {
             return Box::pin(self.set_rules(raise)).await;
         }
         Ok(table)
-    }
-
-    /// An id type that all nodes can store.
-    fn storable(&self, id_type: i32) -> i32 {
-        let is_known = self.view.meta_state().cluster_version >= CLUSTER_VERSION_SAFE_DEFAULTS;
-        IdType::try_from(id_type).ok().filter(|_| is_known).unwrap_or_default().into()
     }
 
     /// Fails as [`Catalog::create_table`] would for a new table, but on a copy of the meta state.
@@ -165,7 +158,7 @@ impl Catalog {
     /// The same for admission and eviction.
     pub async fn set_rules(&self, mut request: SetRulesRequest) -> Result<TableDescription, RequestError> {
         self.view.require_cluster()?;
-        request.id_type = self.storable(request.id_type);
+        request.id_type = request.id_type().into();
         self.redefine(&request.name.clone(), request.number, Command::SetRules(request)).await
     }
 

@@ -20,7 +20,6 @@ use evershard_node::error::RequestError;
 use evershard_node::group::{Proposer, expect_job_room, expect_short, expect_short_name};
 use evershard_node::replica::{MetaView, Replicas};
 use evershard_process::ticker::sleep_unless;
-use evershard_proto::cluster_version::CLUSTER_VERSION_SAFE_DEFAULTS;
 use evershard_proto::limits::{CURSOR_BYTES_MAX, OPEN_PARTITIONS_MAX, WORKER_NAME_BYTES_MAX};
 use evershard_proto::namespace::Scope;
 use evershard_proto::v1::meta_command::Command;
@@ -337,7 +336,7 @@ impl JobCoordinator {
         tables.sort_unstable();
         tables.dedup();
         let guard = v1::TableGuard { job: worker.job, tables };
-        if state.cluster_version < CLUSTER_VERSION_SAFE_DEFAULTS || state.guards.contains(&guard) {
+        if state.guards.contains(&guard) {
             return Ok(());
         }
         self.proposer

@@ -16,7 +16,6 @@ use evershard_node::replica::MetaView;
 use evershard_process::now_ms;
 use evershard_process::random_id;
 use evershard_process::ticker::sleep_unless;
-use evershard_proto::cluster_version::CLUSTER_VERSION_SAFE_DEFAULTS;
 use evershard_proto::limits::{LAUNCH_ERROR_BYTES_MAX, LAUNCH_TEXT_BYTES_MAX, WORKERS_MAX};
 use evershard_proto::namespace::split;
 use evershard_proto::v1::meta_command::Command;
@@ -90,11 +89,6 @@ impl Launches {
         }
         check(&request)?;
         self.view.expect_current().await?;
-        if self.view.meta_state().cluster_version < CLUSTER_VERSION_SAFE_DEFAULTS {
-            // Nodes of the previous release would not store these.
-            request.layout.clear();
-            request.requeues = 0;
-        }
         self.renew(&request);
         let deadline = Instant::now() + RECORD_WITHIN;
         let is_change = launches::is_change(&self.view.meta_state(), &request);

@@ -1,6 +1,5 @@
 //! Keeps other writers from the tables of a job. For `evershardctl`; not a stable interface.
 
-use evershard_proto::cluster_version::CLUSTER_VERSION_SAFE_DEFAULTS;
 use evershard_proto::v1::GuardTablesRequest;
 
 use crate::job_call::call;
@@ -11,10 +10,6 @@ impl Worker {
     #[doc(hidden)]
     pub async fn guard_tables(&self, tables: &[u32]) -> Result<(), Error> {
         let inner = &self.client().inner;
-        if inner.routing.known().is_some_and(|it| it.routing.cluster_version < CLUSTER_VERSION_SAFE_DEFAULTS)
-        {
-            return Ok(());
-        }
         let request = &GuardTablesRequest { worker: Some(self.identity()), tables: tables.to_vec() };
         call(inner, "guard tables", |mut client| async move { client.guard_tables(request.clone()).await })
             .await

@@ -1,5 +1,5 @@
 //! Copies a table into one of another definition, and lets that take its name. For the Python package and `evershardctl`; not a
-//! stable interface. Needs cluster version 15.
+//! stable interface.
 
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};

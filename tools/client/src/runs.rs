@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use evershard_proto::cluster_version::{
-    CLUSTER_VERSION_RELEASES, CLUSTER_VERSION_SAFE_DEFAULTS, CLUSTER_VERSION_TEXT_KEY,
-};
+use evershard_proto::cluster_version::{CLUSTER_VERSION_RELEASES, CLUSTER_VERSION_TEXT_KEY};
 use evershard_proto::v1::run_service_client::RunServiceClient;
 use evershard_proto::v1::{
     FinishForgettingRequest, KeepRecoveryPointsRequest, ListForgettingsRequest, ListKeptRequest,
@@ -33,10 +31,6 @@ pub async fn keep_recovery_points(
     tables: Vec<String>,
     wait: Duration,
 ) -> Result<RecoveryStatus, Error> {
-    if !is_served(&states.client, CLUSTER_VERSION_SAFE_DEFAULTS).await? {
-        let is_scheduled = states.watch(0, Duration::ZERO).await?.is_scheduled;
-        return Ok(RecoveryStatus { is_scheduled, ..RecoveryStatus::default() });
-    }
     let wait_ms = u32::try_from(wait.as_millis()).unwrap_or(u32::MAX);
     let request = &KeepRecoveryPointsRequest { worker: Some(states.worker), tables, wait_ms };
     let ask =
@@ -64,9 +58,6 @@ pub async fn remove_discarded(client: &Client, name: &str, job: u64) -> Result<(
 
 /// The namespace's discarded runs and recovery points.
 pub async fn list_kept(client: &Client) -> Result<ListKeptReply, Error> {
-    if !is_served(client, CLUSTER_VERSION_SAFE_DEFAULTS).await? {
-        return Ok(ListKeptReply::default());
-    }
     let ask = |channel| async move { RunServiceClient::new(channel).list_kept(ListKeptRequest {}).await };
     client.inner.jobs.ask("list the discarded runs", client.inner.deadline(), PATIENCE, ask).await
 }

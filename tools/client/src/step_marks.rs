@@ -1,6 +1,5 @@
 //! Tells every shard that a step has trained a table whose rules count steps, so that its rows expire at the same step on all.
 
-use evershard_proto::cluster_version::CLUSTER_VERSION_SAFE_DEFAULTS;
 use evershard_proto::limits::PUSH_TABLES_MAX;
 use evershard_proto::push_body::{Encoding, Operation, PushBodyBuilder};
 
@@ -13,9 +12,6 @@ pub(crate) async fn of(inner: &Inner, parts: &[Prepared<'_>]) -> Result<Vec<(u64
     let mut messages = Vec::new();
     for tables in Prepared::stepped_tables(parts).chunks(PUSH_TABLES_MAX) {
         let routing = inner.routing.table(inner.deadline()).await?;
-        if routing.routing.cluster_version < CLUSTER_VERSION_SAFE_DEFAULTS {
-            break;
-        }
         for shard in &routing.shards {
             let mut body = PushBodyBuilder::new(0);
             for (table, dim) in tables {

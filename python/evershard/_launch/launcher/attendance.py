@@ -23,8 +23,6 @@ _RETRY_SECONDS = 0.2
 _CALL_SECONDS_MIN = 4.0
 #: What an election may add to the lease of a lost host.
 ELECTION_SECONDS = 2.0
-#: From this cluster version, the servers compare layouts, and the commands of one submission.
-_STRICT_VERSION = 15
 #: Any other error may pass, as when the servers learn of a new token after its holder.
 _FINAL_ERRORS = (Conflict, InvalidArgument, WrongCluster)
 
@@ -79,7 +77,6 @@ class Attendance:
         self.cluster = Cluster(options.endpoints, timeout=max(options.lease, _CALL_SECONDS_MIN))
         self._host = secrets.randbits(63) + 1
         self._command = Command()
-        self.is_strict = True
         self._request = Request("stay", 0)
         self.standing = Standing()
         #: An error that has ended the membership.
@@ -92,15 +89,12 @@ class Attendance:
 
     def connect(self, command: Command) -> str:
         """Returns the cluster's id. The servers may still be starting."""
+        self._command = command
         while True:
             try:
-                routing = self.cluster.routing()
+                return str(self.cluster.routing()["cluster_id"])
             except Unavailable as error:
                 self._wait_out(error)
-                continue
-            self.is_strict = routing["cluster_version"] >= _STRICT_VERSION
-            self._command = command if self.is_strict else command.merged()
-            return str(routing["cluster_id"])
 
     def ask(self, request: Request) -> None:
         """The first request joins the launch."""
@@ -151,23 +145,10 @@ class Attendance:
             except Unavailable as error:
                 self._wait_out(error)
             except Conflict:
-                if deadline is None and self.is_strict and self._join_merged():
-                    return
                 deadline = deadline or time.monotonic() + self._options.lease + ELECTION_SECONDS
                 if time.monotonic() > deadline:
                     raise
                 time.sleep(_RETRY_SECONDS)
-
-    def _join_merged(self) -> bool:
-        """The cluster's version may have been raised since the launch began."""
-        own = self._command
-        self._command = own.merged()
-        try:
-            self.standing = self._call(self._request)
-        except (Conflict, Unavailable):
-            self._command = own
-            return False
-        return True
 
     def _renew(self) -> None:
         while not self._stopped.is_set() and self.refusal is None:

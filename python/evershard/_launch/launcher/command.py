@@ -29,10 +29,6 @@ class Command(NamedTuple):
     #: This may change between the starts of a launch.
     layout: str = ""
 
-    def merged(self) -> Command:
-        """For a launch that begins at cluster version 14, whose servers compare only the digest."""
-        return self._replace(digest=_digest_of(self))
-
 
 def describe(spec: WorkerSpec) -> Command:
     """Imported modules, other files, variables and the working directory do not count."""

@@ -101,7 +101,7 @@ class Handler(rendezvous.RendezvousHandler):
             launch_id=json.dumps([name, key]) if key else standing.id,
             is_reused=standing.reused,
             is_changed=standing.is_changed,
-            command=self._command.digest if key and self._attendance.is_strict else "",
+            command=self._command.digest if key else "",
         ).export()
         host, _, port = standing.master.rpartition(":")
         master = rendezvous.RendezvousStoreInfo(host, int(port))

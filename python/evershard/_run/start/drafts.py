@@ -35,7 +35,6 @@ from evershard.definitions import Initializer
 from evershard.errors import Conflict, EvershardError
 from evershard.table import Table
 
-_VERSION_MIN = 15
 _FETCH_SECONDS = 120.0
 _EMBEDDINGS = (Rows, nn.Embedding, nn.EmbeddingBag)
 #: A field of the description. Without it, the run may have drafts of release 0.10.0, which declared them all unsigned.
@@ -210,7 +209,7 @@ class Drafts:
             if self.begins_stage:
                 self._migration.note("Extended", f"{key} from {counts}")
                 # Until its first commit, the stage then leaves the description, which the earlier script must fit.
-                self._migration.changes_model |= self._is_distributed and _has_version(self._member)
+                self._migration.changes_model |= self._is_distributed
 
     def _require_known(self, missing: Collection[str]) -> None:
         if unknown := sorted({*missing} - {*self.described["tables"]}):
@@ -247,7 +246,6 @@ class Drafts:
 
     def _check(self, plans: Sequence[_Plan]) -> None:
         """Finds most refusals before any row is copied. `adopt` and the load of the layers find the others."""
-        require_version(self._member)
         modules = self._model.named_modules(remove_duplicate=False)
         paths = {layers.plain_key(path) for path, one in modules if isinstance(one, _EMBEDDINGS)}
         kept = {one["table"] for path, one in self.described["embeddings"].items() if path in paths}
@@ -381,18 +379,6 @@ class Drafts:
             self._migration.note("Reshaped" if is_kept else "Reset", f"{misfit.key} from {misfit.shapes}")
         if others := [field for field in plan.fields if field != "dim"] + ["id type"] * plan.is_mistyped:
             self._migration.note("Rewritten", f"{plan.path} for its {' and '.join(others)}")
-
-
-def _has_version(member: Membership) -> bool:
-    return bool(member.cluster.routing()["cluster_version"] >= _VERSION_MIN)
-
-
-def require_version(member: Membership) -> None:
-    if not _has_version(member):
-        raise Conflict(
-            f"run {member.name!r} is unchanged, because a stage that changes the model needs cluster version "
-            f"{_VERSION_MIN}: upgrade the servers, and run `evershardctl cluster raise-version`"
-        )
 
 
 def _is_unsigned(table: Table) -> bool:

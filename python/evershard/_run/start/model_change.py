@@ -7,7 +7,7 @@ import json
 from evershard import rewriting
 from evershard._run.loop.observer import Observer
 from evershard._run.loop.progress import Progress
-from evershard._run.start.drafts import HAS_ID_TYPES, require_version
+from evershard._run.start.drafts import HAS_ID_TYPES
 from evershard._run.start.parts import Parts
 from evershard._run.stored import description
 from evershard._torch.layers import Rows
@@ -20,7 +20,6 @@ class ModelChange(Observer):
     """The first of the observers, so that the others find the new tables after the commit."""
 
     def __init__(self, parts: Parts, progress: Progress):
-        require_version(parts.member)
         parts.migration.require_equal_ranks(parts.team)
         self._parts = parts
         self._progress = progress

@@ -19,8 +19,6 @@ from evershard.job import step_of
 from evershard.table import Table
 
 _RETRY_SECONDS, _FAILING_SECONDS_MAX = 0.5, 300.0
-#: Servers below this cluster version may not tell whether a return would undo an operator's restore.
-_AUTOMATIC_VERSION_MIN = 15
 
 
 def restore(parts: Parts, loss: str) -> str:
@@ -105,8 +103,6 @@ def _go_back(parts: Parts) -> str:
 
 
 def _require_harmless(job: Membership) -> None:
-    if job.cluster.routing()["cluster_version"] < _AUTOMATIC_VERSION_MIN:
-        raise InvalidArgument(f"that needs cluster version {_AUTOMATIC_VERSION_MIN}")
     cursor = decode(job.join().cursor)
     if cursor is not None and cursor.label != label_of(job.stage):
         raise InvalidArgument(

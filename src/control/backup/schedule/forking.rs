@@ -11,7 +11,6 @@ use evershard_meta::{jobs, namespaces};
 use evershard_node::error::RequestError;
 use evershard_node::replica::MetaView;
 use evershard_process::{now_ms, random_id};
-use evershard_proto::cluster_version::CLUSTER_VERSION_SAFE_DEFAULTS;
 use evershard_proto::namespace::Scope;
 use evershard_proto::v1::restore_checkpoint_event::Event;
 use evershard_proto::v1::{
@@ -68,9 +67,6 @@ impl Forker {
             RequestError::new(ErrorKind::Invalid, format!("cannot fork run {:?}: {why}", request.source))
         };
         let state = self.view.meta_state();
-        if state.cluster_version < CLUSTER_VERSION_SAFE_DEFAULTS {
-            return Err(refused("finish the upgrade with `evershardctl cluster raise-version`"));
-        }
         let name = scope.stored(&request.name).ok_or_else(|| refused("a name cannot begin with a blank"))?;
         let job = source.stored(&request.source).and_then(|name| jobs::find_job(&state, &name));
         if job.is_some_and(|job| jobs::name_of(job) == name) {

@@ -20,7 +20,6 @@ use evershard_node::group::Proposer;
 use evershard_node::replica::MetaView;
 use evershard_process::ticker::sleep_unless;
 use evershard_process::{now_ms, random_id};
-use evershard_proto::cluster_version::CLUSTER_VERSION_SAFE_DEFAULTS;
 use evershard_proto::namespace::{Scope, split};
 use evershard_proto::v1::backup_problem::Kind;
 use evershard_proto::v1::meta_command::Command;
@@ -281,9 +280,7 @@ impl RecoveryPoints {
         let state = self.view.meta_state();
         let (job, _) =
             jobs::live_worker(&state, worker).map_err(|(kind, what)| RequestError::new(kind, what))?;
-        let can_keep =
-            self.config.recovery_target().is_some() && state.cluster_version >= CLUSTER_VERSION_SAFE_DEFAULTS;
-        if !can_keep {
+        if self.config.recovery_target().is_none() {
             let is_scheduled = schedule_progress::schedule_of(job).is_some();
             return Ok(RecoveryStatus {
                 is_scheduled,

@@ -8,7 +8,6 @@ use evershard_checkpoint::target::Target;
 use evershard_config::ServerConfig;
 use evershard_meta::{jobs, progress, recoveries};
 use evershard_node::error::RequestError;
-use evershard_proto::cluster_version::CLUSTER_VERSION_SAFE_DEFAULTS;
 use evershard_proto::namespace::Scope;
 use evershard_proto::state_table::is_local_state;
 use evershard_proto::v1::{ErrorKind, MetaJob, MetaState, RewindJobRequest, RewindPoint};
@@ -66,9 +65,6 @@ async fn choose_point(
     request: &RewindJobRequest,
     may_read_all: bool,
 ) -> Result<RewindPoint, RequestError> {
-    // Only then can a rewind drop the tables that a later stage has added.
-    let crosses_stages = state.cluster_version >= CLUSTER_VERSION_SAFE_DEFAULTS;
-    let which = if crosses_stages { "of it" } else { "of its current stage" };
     let refused = |why: &str| {
         RequestError::new(ErrorKind::Invalid, format!("run {:?} is unchanged: {why}", name_of(job)))
     };
@@ -98,7 +94,7 @@ async fn choose_point(
             };
             searched.push(target.url().to_owned());
             tokio::select! {
-                found = candidates_at(&target, job, &owner, request, scope.is_all(), crosses_stages) => found,
+                found = candidates_at(&target, job, &owner, request, scope.is_all()) => found,
                 error = failing(&target), if is_optional => Err(error),
             }
         };
@@ -126,7 +122,7 @@ async fn choose_point(
         let named = candidates.into_iter().next().map(|one| one.point);
         let name = &request.checkpoint;
         return named
-            .ok_or_else(|| refused(&format!("{searched} has no complete checkpoint {name:?} {which}")));
+            .ok_or_else(|| refused(&format!("{searched} has no complete checkpoint {name:?} of it")));
     }
     candidates.sort_by_key(|one| (one.step, !one.point.is_of_cluster, one.rank));
     match (candidates.iter().rfind(|one| one.step < request.before_step), candidates.first()) {
@@ -141,7 +137,7 @@ async fn choose_point(
         (None, None) if !request.checkpoint.is_empty() => {
             Err(refused("the checkpoint was deleted meanwhile"))
         }
-        (None, None) => Err(refused(&format!("{searched} has no complete checkpoint {which}"))),
+        (None, None) => Err(refused(&format!("{searched} has no complete checkpoint of it"))),
     }
 }
 
@@ -182,7 +178,6 @@ async fn candidates_at(
     owner: &Owner,
     request: &RewindJobRequest,
     is_of_cluster: bool,
-    crosses_stages: bool,
 ) -> Result<Vec<Candidate>, RequestError> {
     let mut listed = target.list().await.map_err(|error| target_error(&error))?;
     if request.may_be_abandoned || !request.checkpoint.is_empty() {
@@ -206,11 +201,7 @@ async fn candidates_at(
         } else {
             resumable(job, owner, &content)
         };
-        let fits = |then: &&JobEntry| {
-            owner.is_saved_in(&content)
-                && !content.is_replayed()
-                && (crosses_stages || is_in_stage(job, then))
-        };
+        let fits = |then: &&JobEntry| owner.is_saved_in(&content) && !content.is_replayed();
         let Some(then) = then.filter(fits) else { continue };
         let point = RewindPoint {
             url: String::new(),

@@ -94,7 +94,7 @@ impl AdminService for FakeNode {
             ],
             software_version: "0.1.0".into(),
             meta_leader_node: 1,
-            cluster_version: 14,
+            cluster_version: 15,
             ..Default::default()
         };
         if !is_confirmed && self.catalog == Catalog::Lagging {

@@ -52,7 +52,7 @@ async fn status_has_the_stable_shape_and_shows_dead_nodes() {
     let status = json(&output);
     assert_eq!(status["cluster"]["id"], "c-1");
     assert_eq!(status["cluster"]["version"], "0.1.0");
-    assert_eq!(status["cluster"]["cluster_version"], 14);
+    assert_eq!(status["cluster"]["cluster_version"], 15);
     assert_eq!(status["nodes"][0]["state"], "up");
     assert_eq!(status["nodes"][1]["state"], "down");
     let shard = &status["shards"][0];

@@ -10,9 +10,6 @@ use crate::explore::operations::backups::is_in_the_way;
 use crate::mirrored_run::MirroredRun;
 
 pub(super) async fn run(project: &Project<'_>) -> Attempt {
-    if !project.has_safe_defaults().await? {
-        return Ok(());
-    }
     let neighbor = project.start("neighbor", 2).await?;
     let mut first = project.start_run(1).await?;
     first.step().await?;

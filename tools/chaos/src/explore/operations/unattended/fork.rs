@@ -8,9 +8,6 @@ const COPY: &str = "copy";
 const STEPS: u64 = 4;
 
 pub(super) async fn run(project: &Project<'_>) -> Attempt {
-    if !project.has_safe_defaults().await? {
-        return Ok(());
-    }
     let mut source = project.start_run(1).await?;
     source.step().await?;
     source.upload().await?;

@@ -24,9 +24,6 @@ struct Model {
 }
 
 pub(super) async fn run(project: &Project<'_>, seed: u64) -> Attempt {
-    if !project.has_safe_defaults().await? {
-        return Ok(());
-    }
     let mut model = Model { random: StdRng::seed_from_u64(seed), rows: BTreeMap::new() };
     project.client.create_table(table_with_rate(MODEL, 1.0)).await?;
     let mut trainer = project.join(MODEL).await?;

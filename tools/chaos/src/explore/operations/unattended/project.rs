@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use evershard::local_state::LocalStates;
 use evershard::{CheckpointOptions, Client, Error, ErrorKind, Job, JobOptions, RestoreOptions, definition};
-use evershard_proto::cluster_version::{CLUSTER_VERSION_HISTORIES, CLUSTER_VERSION_SAFE_DEFAULTS};
+use evershard_proto::cluster_version::CLUSTER_VERSION_HISTORIES;
 use evershard_proto::v1::WorkerState;
 use tokio::time::sleep;
 
@@ -81,10 +81,6 @@ impl<'a> Project<'a> {
         }
         self.await_expiry().await?;
         Ok(states)
-    }
-
-    pub(super) async fn has_safe_defaults(&self) -> Result<bool, Error> {
-        Ok(self.client.admin().confirmed_routing().await?.cluster_version >= CLUSTER_VERSION_SAFE_DEFAULTS)
     }
 
     pub(super) async fn has_histories(&self) -> Result<bool, Error> {

@@ -12,7 +12,6 @@ use evershard_checkpoint::follow::{Changes, Sink, Token, followed};
 use evershard_checkpoint::hash::FileHash;
 use evershard_checkpoint::manifest::Content;
 use evershard_mutants::Mutant;
-use evershard_proto::cluster_version::CLUSTER_VERSION_SAFE_DEFAULTS;
 use evershard_proto::key::key_of;
 use evershard_proto::limits::CURSOR_BYTES_MAX;
 use evershard_proto::run::{DRAFT_PREFIX, draft_name};
@@ -34,8 +33,6 @@ pub(super) struct ClusterCopy<'a> {
     cursor: Cursor,
     /// The tables that the servers were last told to keep other writers from.
     guarded: Option<Vec<u32>>,
-    /// Whether a table can be filled under another name, while readers use the one that it replaces.
-    has_drafts: bool,
     open: Option<Open>,
     counts: (u64, u64),
 }
@@ -95,7 +92,7 @@ impl<'a> ClusterCopy<'a> {
         force: bool,
     ) -> Result<(Self, Token), CtlError> {
         let saved = Cursor::parse(worker.cursor()).unwrap_or_default();
-        let Routing { tables: listed, recovery_epoch, cluster_version, .. } =
+        let Routing { tables: listed, recovery_epoch, .. } =
             worker.client().admin().confirmed_routing().await?;
         let last_number = listed.iter().map(|table| table.number).max().unwrap_or(0);
         let source = hash_of(url.trim_end_matches('/'));
@@ -150,17 +147,8 @@ impl<'a> ClusterCopy<'a> {
                     *number <= saved.last_number && fits(known, wanted)
                 })
         });
-        let has_drafts = cluster_version >= CLUSTER_VERSION_SAFE_DEFAULTS;
-        let mut copy = ClusterCopy {
-            worker,
-            tables,
-            spared,
-            cursor,
-            guarded: None,
-            has_drafts,
-            open: None,
-            counts: (0, 0),
-        };
+        let mut copy =
+            ClusterCopy { worker, tables, spared, cursor, guarded: None, open: None, counts: (0, 0) };
         for leftover in
             Vec::from_iter(copy.tables.keys().filter(|name| name.starts_with(DRAFT_PREFIX)).cloned())
         {
@@ -293,7 +281,7 @@ impl Sink for ClusterCopy<'_> {
             Ok(Some(table)) => table,
             Err(error) if !is_whole || error.kind() != ErrorKind::Conflict => return Err(error.into()),
             Ok(None) if !is_whole => return Err(CtlError::CopyChanged { table: wanted.name }),
-            _ if self.has_drafts && self.has_own_copy(&wanted.name).await? => {
+            _ if self.has_own_copy(&wanted.name).await? => {
                 replaces = Some(wanted.name.clone());
                 self.create(TableDefinition { name: draft_name(&wanted.name), ..wanted }).await?
             }
