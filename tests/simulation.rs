@@ -38,7 +38,7 @@ use sim::world::{NODES, replica};
 
 /// Proposes to whoever leads, until it is answered.
 async fn propose(world: &World, command: &ShardCommand) {
-    let deadline = now() + Duration::from_secs(60);
+    let deadline = now() + Duration::from_mins(1);
     loop {
         let leader = world.leaders().first().map(|live| live.group.clone());
         if let Some(group) = leader
@@ -181,7 +181,7 @@ async fn live_through(world: &mut World, ledger: &Arc<Mutex<Ledger>>, steps: u64
 /// Mends everything, waits until every client has its answers and all replicas hold the same, and looks what that is.
 async fn settle(world: &mut World, ledger: &Mutex<Ledger>) {
     world.mend_all().await;
-    let deadline = now() + Duration::from_secs(120);
+    let deadline = now() + Duration::from_mins(2);
     loop {
         SimRuntime::sleep(Duration::from_millis(200)).await;
         look(world, 0);

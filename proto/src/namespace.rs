@@ -127,7 +127,7 @@ impl Scope {
         }
         let (base, suffix) = url.split_at(url.find(['?', '#']).unwrap_or(url.len()));
         let name = if self.is_all() { "_all" } else { &self.0 };
-        format!("{}/{DIRECTORY}/{name}{suffix}", base.strip_suffix('/').unwrap_or(base))
+        format!("{}/{DIRECTORY}/{name}{suffix}", base.trim_suffix('/'))
     }
 }
 

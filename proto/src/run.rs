@@ -124,7 +124,7 @@ impl JobHistory {
         let failed = Vec::from_iter(
             self.starts.iter().rev().filter(|start| !start.is_restore).take(self.failed_starts as usize),
         );
-        let pauses = failed.windows(2).map(|pair| pair[0].time_ms.saturating_sub(pair[1].end_ms));
+        let pauses = failed.array_windows().map(|[first, next]| first.time_ms.saturating_sub(next.end_ms));
         let expected = pauses.min().unwrap_or(0).saturating_mul(3) / 2;
         let limit = expected.clamp(*NEXT_START_WITHIN_MS.start(), *NEXT_START_WITHIN_MS.end());
         last.end_ms == 0 || self.as_of_ms.saturating_sub(last.end_ms) <= limit

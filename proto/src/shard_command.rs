@@ -476,6 +476,8 @@ fn le_u32(bytes: &[u8], at: usize) -> u32 {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use proptest::prelude::*;
 
@@ -539,7 +541,7 @@ mod tests {
         let table = v1::TableDescription { definition_version: 0, ..table };
         assert_eq!(ShardCommand::decode(&bytes), Ok(ShardCommand::Schema { table, dropped: false }));
         bytes[1] = 3;
-        assert!(matches!(ShardCommand::decode(&bytes), Err(ShardCommandError::Unknown { .. })));
+        assert_matches!(ShardCommand::decode(&bytes), Err(ShardCommandError::Unknown { .. }));
     }
 
     /// A build that would read it without the rules must not read it at all; and what such a build logged has none.
@@ -571,12 +573,12 @@ mod tests {
         };
         assert!(ShardCommand::decode(&evict(EVICTED_ROWS_MAX).encode()).is_ok());
         let too_many = ShardCommand::decode(&evict(EVICTED_ROWS_MAX + 1).encode());
-        assert!(matches!(too_many, Err(ShardCommandError::Malformed { kind: KIND_EVICT, .. })));
+        assert_matches!(too_many, Err(ShardCommandError::Malformed { kind: KIND_EVICT, .. }));
         let mut short = evict(1).encode().to_vec();
         short.pop();
         let crc = crc32fast::hash(&short[HEADER_BYTES..]);
         short[4..8].copy_from_slice(&crc.to_le_bytes());
-        assert!(matches!(ShardCommand::decode(&short), Err(ShardCommandError::Malformed { .. })));
+        assert_matches!(ShardCommand::decode(&short), Err(ShardCommandError::Malformed { .. }));
     }
 
     /// Builds that know no tensors take the entry of an earlier version for a sparse table: so must everybody.

@@ -133,10 +133,10 @@ fn add_mean(means: &mut [f32], terms: &Terms<'_>, places: &[i64], dim: usize, ha
     let mut held = vec![0.0; means.len()];
     rows(0..terms.ends[0]).for_each(|(place, row)| add(&mut held[place..][..dim], row));
     let mut own = held.clone();
-    for ends in terms.ends.windows(2) {
-        rows(ends[0]..ends[1]).for_each(|(place, row)| add(&mut own[place..][..dim], row));
+    for &[start, end] in terms.ends.array_windows() {
+        rows(start..end).for_each(|(place, row)| add(&mut own[place..][..dim], row));
         add_quotients(means, &own, ranks);
-        for (place, _) in rows(ends[0]..ends[1]) {
+        for (place, _) in rows(start..end) {
             own[place..][..dim].copy_from_slice(&held[place..][..dim]);
         }
     }

@@ -93,24 +93,14 @@ impl ApplierState {
     }
 }
 
-/// Has the replica halt when the task that holds it panics.
-struct HaltOnPanic {
-    state: Arc<ApplierState>,
-    task: &'static str,
-}
-
-impl Drop for HaltOnPanic {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            tracing::error!(task = self.task, "a Raft task panicked; halting the replica");
-            self.state.halt(format!("its {} panicked", self.task));
-        }
-    }
-}
-
 /// Runs one of the group's own tasks. Without it the replica would not do all of its work: it halts when the task panics.
 pub(crate) async fn vital(state: Arc<ApplierState>, name: &'static str, task: impl Future<Output = ()>) {
-    let _held = HaltOnPanic { state, task: name };
+    let _halts_on_panic = std::mem::DropGuard::new(state, |state| {
+        if std::thread::panicking() {
+            tracing::error!(task = name, "a Raft task panicked; halting the replica");
+            state.halt(format!("its {name} panicked"));
+        }
+    });
     task.await;
 }
 

@@ -102,8 +102,8 @@ impl Default for RaftLimits {
             snapshot_busy_bytes_per_second: None,
             snapshot_hold_log_bytes: 2048 * MIB,
             archive_hold_log_bytes: 0,
-            snapshot_links_kept: Duration::from_secs(60),
-            snapshot_parts_kept: Duration::from_secs(15 * 60),
+            snapshot_links_kept: Duration::from_mins(1),
+            snapshot_parts_kept: Duration::from_mins(15),
         }
     }
 }
@@ -255,6 +255,8 @@ fn system_clock_ms() -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -264,6 +266,6 @@ mod tests {
         options.openraft_config(1).expect("openraft agrees");
         options.timing.election_min = options.timing.heartbeat;
         let error = options.validate().expect_err("election below heartbeat");
-        assert!(matches!(error, GroupError::Config { field: "timing.election_min", .. }), "{error}");
+        assert_matches!(error, GroupError::Config { field: "timing.election_min", .. });
     }
 }

@@ -119,6 +119,8 @@ fn field_names() -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use evershard_formats::{bytes_or_damaged, frugal};
     use proptest::prelude::*;
 
@@ -139,7 +141,7 @@ mod tests {
         assert_eq!(error.lines().count(), 1, "{error}");
 
         args.config = Some(directory.path().join("absent.toml"));
-        assert!(matches!(load(&args), Err(ConfigError::NoFile { .. })));
+        assert_matches!(load(&args), Err(ConfigError::NoFile { .. }));
     }
 
     #[test]

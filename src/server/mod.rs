@@ -382,7 +382,7 @@ mod tests {
         agents.spawn(async {});
         agents.spawn(std::future::pending());
         agents.spawn(fails());
-        let heard = tokio::time::timeout(Duration::from_secs(60), first_panic(&mut agents)).await;
+        let heard = tokio::time::timeout(Duration::from_mins(1), first_panic(&mut agents)).await;
         let panic = heard.expect("it is heard of").to_string();
         assert!(panic.contains("a bug"), "{panic}");
         assert_eq!(agents.len(), 1);

@@ -17,7 +17,7 @@ use crate::read::Digest;
 use crate::state::{ScanId, hot_rows, scan_begin};
 
 /// A snapshot of which nothing has come for so long does not arrive any more.
-pub(super) const SILENCE_MAX: Duration = Duration::from_secs(60);
+pub(super) const SILENCE_MAX: Duration = Duration::from_mins(1);
 
 /// How far a replica is with its warm-up.
 #[derive(Debug, Default)]

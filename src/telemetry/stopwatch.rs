@@ -70,7 +70,7 @@ mod tests {
     #[test]
     fn work_counts_as_processor_time() {
         let before = processor_time();
-        let deadline = Instant::now() + Duration::from_secs(60);
+        let deadline = Instant::now() + Duration::from_mins(1);
         while processor_time() == before {
             assert!(Instant::now() < deadline, "a busy process has had no processor");
         }

@@ -153,6 +153,7 @@ fn body_of(mut bytes: Vec<u8>, magic: [u8; 8], versions: &RangeInclusive<u32>) -
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::fs;
 
     use evershard_formats::golden::golden;
@@ -195,10 +196,10 @@ mod tests {
         write(&path, MAGIC, 1, b"one").expect("write");
         write(&path, MAGIC, 1, b"two").expect("write");
         assert_eq!(read(&path, MAGIC, 1).expect("read").as_deref(), Some(&b"two"[..]));
-        assert!(matches!(
+        assert_matches!(
             read(&path, MAGIC, 2),
             Err(DurableFileError::OtherVersion { found: 1, known: 2, .. })
-        ));
+        );
     }
 
     #[test]

@@ -2,6 +2,8 @@
 //!
 //! Not here: nodes that cannot start (`bad_start.rs`), clients that reach nobody (`unreachable.rs`).
 
+use std::assert_matches;
+
 use crate::support::checkpoint::Place;
 use crate::support::raw::{self, RawSession};
 use crate::support::trainer::{Table, Trainer, in_step, integers};
@@ -176,7 +178,7 @@ async fn a_message_over_the_limit_of_the_wire_ends_nothing_but_itself() {
     // A pull whose answer would be over the limit.
     let many: Vec<u64> = vec![IDS[0]; MESSAGE_BYTES_MAX / (DIM * 4) + 1];
     let status = raw::pull(&cluster, leader, shard.group, number, &many).await.expect_err("over 8 MiB");
-    assert!(matches!(raw::kind(&status), ErrorKind::TooLarge), "{status:?}");
+    assert_matches!(raw::kind(&status), ErrorKind::TooLarge, "{status:?}");
     assert_eq!(table.pull(&IDS).await.unwrap(), rows);
 }
 

@@ -1,6 +1,7 @@
 //! Checkpoints that a job has made by itself: at its steps, through the death of whoever makes them and after a restore, as many as are to
 //! stay.
 
+use std::assert_matches;
 use std::path::Path;
 use std::time::Duration;
 
@@ -30,7 +31,7 @@ async fn a_schedule_goes_on_through_failovers_and_keeps_what_it_says() {
     let table = trainer.integers("items", DIM).await;
     let job = trainer.client.job("My Model", in_step(1)).await.unwrap();
     let bad = job.set_checkpoints(CheckpointSchedule { every_steps: 0, ..every(&place, 0, 0) }).await;
-    assert!(matches!(&bad, Err(Error::Refused(refusal)) if refusal.kind == ErrorKind::Invalid), "{bad:?}");
+    assert_matches!(&bad, Err(Error::Refused(refusal)) if refusal.kind == ErrorKind::Invalid);
     job.set_checkpoints(every(&place, 5, 2)).await.unwrap();
     // Nor does a target that takes nothing come in its place: no URL, a file, a directory in which no mark can be put.
     let (file, half) = (place.home.path().join("file"), place.home.path().join("half"));
@@ -40,10 +41,8 @@ async fn a_schedule_goes_on_through_failovers_and_keeps_what_it_says() {
     let url = |path: &Path| format!("file://{}", path.display());
     for url in ["/nope".to_owned(), url(&file), url(&half)] {
         let bad = job.set_checkpoints(CheckpointSchedule { url, ..every(&place, 1, 0) }).await;
-        assert!(
-            matches!(&bad, Err(Error::Refused(refusal)) if refusal.kind == ErrorKind::Invalid),
-            "{bad:?}"
-        );
+        assert_matches!(&bad, Err(Error::Refused(refusal)) if refusal.kind == ErrorKind::Invalid,
+            "{bad:?}");
     }
     // One that people made is not the schedule's to remove.
     place.create(&cluster, 1, "my-model-000001").await.unwrap();

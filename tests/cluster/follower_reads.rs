@@ -4,6 +4,7 @@
 //! What was acknowledged to the test more than the bound before it asks must be in the answer, or there is none. Nodes are
 //! asked past their proxies, so that the follower that is cut off from its leader can still be asked.
 
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use crate::support::metrics::metric;
@@ -262,7 +263,7 @@ async fn a_linearizable_read_needs_a_quorum_now() {
     }
     // Its lease may hold still: that is not asked.
     let refused = read().await.unwrap_err();
-    assert!(matches!(raw::kind(&refused), ErrorKind::Unavailable | ErrorKind::NotLeader), "{refused}");
+    assert_matches!(raw::kind(&refused), ErrorKind::Unavailable | ErrorKind::NotLeader, "{refused}");
     for node in [2, 3] {
         cluster.proxy(node).set(Mode::Pass);
     }

@@ -1,6 +1,7 @@
 //! What a node holds for its clients is bounded: replies that nobody reads stop the node from taking more requests, a shard
 //! that gets nothing done refuses what goes beyond its bound. Both end by themselves, and every push counts once.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::task::Poll;
@@ -330,7 +331,7 @@ async fn a_shard_that_gets_nothing_done_refuses_what_goes_beyond_its_bound() {
         for stream in &mut streams {
             // Each stream in turn: one with nothing left to say is passed over.
             if let Ok(next) = timeout(Duration::from_millis(100), stream.next()).await {
-                assert!(matches!(next.1, Reply::Push(_)), "{next:?}");
+                assert_matches!(next.1, Reply::Push(_), "{next:?}");
                 waiting -= 1;
             }
         }

@@ -15,7 +15,7 @@ const DIM: usize = 4;
 const LEASE: Duration = Duration::from_secs(2);
 
 fn options(workers: u32, staleness: Option<u32>) -> JobOptions {
-    JobOptions { workers, staleness, lease: Duration::from_secs(60), ..JobOptions::default() }
+    JobOptions { workers, staleness, lease: Duration::from_mins(1), ..JobOptions::default() }
 }
 
 /// A client, a job, a table: what a worker's process has.

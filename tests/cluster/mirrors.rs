@@ -1,5 +1,6 @@
 //! A run's local state outlives its host in a node's memory, and a stale copy never loads.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use evershard::{CheckpointOptions, Client, ErrorKind, JobOptions, RestoreOptions};
@@ -80,7 +81,7 @@ async fn a_state_that_is_lost_with_its_node_is_not_replaced_by_an_older_one() {
     run.step().await.unwrap();
     cluster.kill(1);
     cluster.restart(1);
-    assert!(matches!(start(&cluster, LONG_LEASE, 2).await, Err(StartError::Lost(2))));
+    assert_matches!(start(&cluster, LONG_LEASE, 2).await, Err(StartError::Lost(2)));
 }
 
 /// A node whose meta replica lags is in the same position as one that stops before the tick.

@@ -63,7 +63,7 @@ async fn archives_through_moves(replicas: u32) {
         // A new replica gets a snapshot only if the start of the log is gone. That happens just after a turn of the
         // archive, so the entries that follow stay unarchived during the move.
         let purged = async || cluster.replica(cluster.leader_of(0).await, 0).await.map(|of| of.purged);
-        let (before, deadline) = (purged().await, Instant::now() + Duration::from_secs(60));
+        let (before, deadline) = (purged().await, Instant::now() + Duration::from_mins(1));
         while purged().await <= before {
             assert!(Instant::now() < deadline, "the log is never purged");
             add_one(&cluster, &table).await;

@@ -258,7 +258,7 @@ async fn summed_steps_say_which_rank_contributed_what() {
         workers: 2,
         staleness: Some(0),
         dead_worker: Some(DeadWorkerPolicy::Wait),
-        lease: std::time::Duration::from_secs(60),
+        lease: std::time::Duration::from_mins(1),
         aggregation: Some(Aggregation::Sum),
     };
     let job = trainer.client.job("ml", options).await.unwrap();

@@ -14,7 +14,7 @@ use crate::support::{Cluster, ports};
 const DIM: usize = 4;
 const GUIDE: &str = include_str!("../../docs/operations/backup-restore.md");
 /// All of it, on a busy machine.
-const WITHIN: Duration = Duration::from_secs(240);
+const WITHIN: Duration = Duration::from_mins(4);
 
 /// The blocks that are marked as commands.
 fn commands() -> String {

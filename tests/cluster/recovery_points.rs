@@ -19,7 +19,7 @@ async fn start_cluster(target: &tempfile::TempDir) -> Cluster {
 
 async fn start(client: &Client, gain: u16) -> MirroredRun {
     let job = client
-        .job("ml", JobOptions { lease: Duration::from_secs(600), ..JobOptions::default() })
+        .job("ml", JobOptions { lease: Duration::from_mins(10), ..JobOptions::default() })
         .await
         .unwrap();
     MirroredRun::start(client, &job, gain).await.unwrap()
@@ -75,7 +75,7 @@ async fn a_run_does_not_undo_the_restore_of_its_table() {
     run.step_without_mirror().await.unwrap();
     drop(run);
     let worker = operator
-        .job("ml", JobOptions { lease: Duration::from_secs(600), ..JobOptions::default() })
+        .job("ml", JobOptions { lease: Duration::from_mins(10), ..JobOptions::default() })
         .await
         .unwrap()
         .worker(0)

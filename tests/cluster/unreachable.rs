@@ -1,6 +1,7 @@
 //! A client that reaches nobody gets an error within its deadline that names what it tried: never a hang; and one that reaches a node
 //! which the others do not reach hears from them what there is.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use crate::support::ledger::Ledger;
@@ -41,7 +42,7 @@ async fn an_address_that_is_none_or_where_nobody_answers_is_named() {
     let unknown = "http://no-such-host.invalid:7400".to_owned();
     for address in [closed, silent, unknown] {
         let error = connect_error(&address).await;
-        assert!(matches!(error, Error::Unavailable { .. }), "{error}");
+        assert_matches!(error, Error::Unavailable { .. });
         assert!(error.is_retryable() && error.to_string().contains(&address), "{error}");
     }
 }
@@ -70,7 +71,7 @@ async fn a_cluster_that_is_down_is_an_error_and_the_push_can_be_retried() {
 
     cluster.kill_all();
     let pulled = timeout(PATIENCE, table.pull(&ids)).await.expect("a hang").expect_err("nobody is there");
-    assert!(matches!(pulled, Error::Unavailable { .. }), "{pulled}");
+    assert_matches!(pulled, Error::Unavailable { .. });
     assert!(pulled.to_string().contains("http://127.0.0.1:"), "{pulled}");
     let pushed =
         timeout(PATIENCE, table.push(&ids, &ones)).await.expect("a hang").expect_err("nobody is there");

@@ -1,5 +1,7 @@
 //! Archives: the bytes of version 1, segments in any order, and everything that may be missing.
 
+use std::assert_matches;
+
 use bytes::Bytes;
 use evershard_formats::golden::golden;
 use evershard_formats::{bytes_or_damaged, frugal, one_bit};
@@ -117,11 +119,11 @@ async fn what_is_missing_is_named() {
     archive.put(&segment(5, 12)).await.expect("put");
     archive.put(&segment(15, 20)).await.expect("put");
     let error = read(&mut archive.entries(4, 1)).await.expect_err("a hole");
-    assert!(matches!(error, ArchiveError::Missing { group: GROUP, first: 13, last: 14 }), "{error}");
+    assert_matches!(error, ArchiveError::Missing { group: GROUP, first: 13, last: 14 });
     archive.put(&segment(13, 14)).await.expect("put");
     archive.put(&Segment { missing_from: Some(21), ..segment(30, 31) }).await.expect("put");
     let error = read(&mut archive.entries(4, 1)).await.expect_err("a gap");
-    assert!(matches!(error, ArchiveError::Gap { first: 21, last: 29, .. }), "{error}");
+    assert_matches!(error, ArchiveError::Gap { first: 21, last: 29, .. });
     assert_eq!(read(&mut archive.entries(29, 3)).await.expect("behind it"), [30, 31]);
 }
 
@@ -133,9 +135,9 @@ async fn another_history_is_noticed() {
     other.before = (9, 8);
     archive.put(&other).await.expect("put");
     let error = read(&mut archive.entries(4, 1)).await.expect_err("spliced");
-    assert!(matches!(error, ArchiveError::History { index: 12, .. }), "{error}");
+    assert_matches!(error, ArchiveError::History { index: 12, .. });
     let error = read(&mut archive.entries(6, 5)).await.expect_err("of another term");
-    assert!(matches!(error, ArchiveError::History { index: 6, .. }), "{error}");
+    assert_matches!(error, ArchiveError::History { index: 6, .. });
 }
 
 #[tokio::test]
@@ -151,11 +153,11 @@ async fn a_damaged_segment_is_named() {
     std::fs::write(&path, &bad).expect("written");
     let error = read(&mut archive.entries(4, 1)).await.expect_err("damaged");
     let name = path.file_name().expect("a name").to_string_lossy().into_owned();
-    assert!(matches!(error, ArchiveError::Segment { fault: SegmentFault::Checksum, .. }), "{error}");
+    assert_matches!(error, ArchiveError::Segment { fault: SegmentFault::Checksum, .. });
     assert!(error.to_string().contains(&name), "{error}");
     std::fs::write(&path, segment(5, 11).encode()).expect("written");
     let error = read(&mut archive.entries(4, 1)).await.expect_err("another one");
-    assert!(matches!(error, ArchiveError::Segment { fault: SegmentFault::Misnamed, .. }), "{error}");
+    assert_matches!(error, ArchiveError::Segment { fault: SegmentFault::Misnamed, .. });
 }
 
 /// A symbolic link to itself can be neither opened nor synced.
@@ -249,7 +251,7 @@ async fn entries_that_are_dated_after_their_upload_tell_no_time() {
     archive.put(&segment).await.expect("put");
     let mut entries = archive.entries_after(0);
     entries.next().await.expect("read");
-    assert!(matches!(entries.expect_proposed_by(4, 900), Err(ArchiveError::Postdated { .. })));
+    assert_matches!(entries.expect_proposed_by(4, 900), Err(ArchiveError::Postdated { .. }));
 }
 
 #[tokio::test]
@@ -260,7 +262,7 @@ async fn segments_that_disagree_are_not_replayed() {
     for segment in [segment(1, 9), other] {
         archive.put(&segment).await.expect("put");
     }
-    assert!(matches!(archive.entries_after(0).next().await, Err(ArchiveError::History { index: 3, .. })));
+    assert_matches!(archive.entries_after(0).next().await, Err(ArchiveError::History { index: 3, .. }));
 }
 
 #[tokio::test]
@@ -376,6 +378,6 @@ async fn entries_of_a_term_without_a_lag_are_dated_by_what_follows() {
     read(&mut entries).await.expect("whole");
     assert!(entries.expect_proposed_by(9, 9005).is_ok(), "its term's lag is known");
     let refused = entries.expect_proposed_by(19, 25_999).expect_err("it may lag by 7 s");
-    assert!(matches!(refused, ArchiveError::Undated { first: 10, .. }), "{refused}");
+    assert_matches!(refused, ArchiveError::Undated { first: 10, .. });
     assert!(entries.expect_proposed_by(19, 26_000).is_ok());
 }

@@ -28,7 +28,7 @@ use crate::target::manifests::{manifest_names, namespaces};
 /// A checkpoint is cut before it is whole, and has the time of the latter. No upload takes longer.
 const UPLOAD_MAX_MS: u64 = 24 * 60 * 60 * 1000;
 /// No put is still on its way after so long: what it left is of somebody who died.
-pub(super) const STAGED_FOR_MAX: Duration = Duration::from_secs(60 * 60);
+pub(super) const STAGED_FOR_MAX: Duration = Duration::from_hours(1);
 /// Segments that are removed at a time.
 const REMOVED_AT_ONCE: usize = 16;
 /// The meta group's.

@@ -135,6 +135,8 @@ impl Drop for OutDir {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -158,15 +160,15 @@ mod tests {
         let mut out = OutDir::create(home.path()).expect("created");
         out.file("a").expect("a file");
         std::fs::write(home.path().join("a"), "mine").expect("written");
-        assert!(matches!(out.publish(), Err(ExportError::Exists { .. })));
+        assert_matches!(out.publish(), Err(ExportError::Exists { .. }));
         let mut out = OutDir::create(home.path()).expect("created");
         out.file("0").expect("a file");
         out.file("b").expect("a file");
         std::fs::write(home.path().join("b"), "mine").expect("written");
-        assert!(matches!(out.publish(), Err(ExportError::Exists { .. })));
+        assert_matches!(out.publish(), Err(ExportError::Exists { .. }));
         std::fs::remove_file(home.path().join("b")).expect("all that is left, beside a");
         assert_eq!((names(), std::fs::read(home.path().join("a")).expect("there")), (1, b"mine".to_vec()));
         let mut out = OutDir::create(home.path()).expect("created");
-        assert!(matches!(out.file("a"), Err(ExportError::Exists { .. })));
+        assert_matches!(out.file("a"), Err(ExportError::Exists { .. }));
     }
 }

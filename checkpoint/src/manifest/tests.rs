@@ -1,5 +1,6 @@
 //! Manifests: the bytes of version 1, what contradicts itself, and whatever else may be read as one.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 
 use evershard_formats::golden::golden;
@@ -174,11 +175,11 @@ fn an_edited_manifest_and_one_of_another_version_are_refused() {
     let text = String::from_utf8(encode(&sample()).expect("valid")).expect("text");
     let edited = text.replace("\"rows\":6", "\"rows\":7");
     assert_ne!(edited, text);
-    assert!(matches!(decode(edited.as_bytes()), Err(ManifestError::Checksum { .. })));
+    assert_matches!(decode(edited.as_bytes()), Err(ManifestError::Checksum { .. }));
     let newer = text.replace("\"version\":1", "\"version\":7");
-    assert!(matches!(decode(newer.as_bytes()), Err(ManifestError::Version { found: 7 })));
+    assert_matches!(decode(newer.as_bytes()), Err(ManifestError::Version { found: 7 }));
     let other = text.replace("evershard-checkpoint", "something-else");
-    assert!(matches!(decode(other.as_bytes()), Err(ManifestError::Malformed { .. })));
+    assert_matches!(decode(other.as_bytes()), Err(ManifestError::Malformed { .. }));
     for length in 0..text.len() {
         assert!(decode(&text.as_bytes()[..length]).is_err(), "{length}");
     }

@@ -43,7 +43,7 @@ pub use plan::{Keep, KeepError};
 pub use summary::{SCHEDULED_BY, Saved, Summary, mark_abandoned};
 
 /// What a put left that died is no longer written to after this long, whatever the grace.
-const STAGED_GRACE_MIN: Duration = Duration::from_secs(60 * 60);
+const STAGED_GRACE_MIN: Duration = Duration::from_hours(1);
 /// Files that are removed at a time. The mark's age is looked at before each such batch.
 const REMOVED_AT_ONCE: usize = 32;
 

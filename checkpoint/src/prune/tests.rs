@@ -1,5 +1,6 @@
 //! Prunes: what goes, a death at every step, and checkpoints that are made meanwhile.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 
 use super::*;
@@ -7,7 +8,7 @@ use crate::target::put::create_manifest;
 use crate::target::{Dying, PRUNING_STALE_AFTER, Writing};
 use crate::testing::{content_of, directory, put_rows, rows_of};
 
-const HOUR: Duration = Duration::from_secs(3600);
+const HOUR: Duration = Duration::from_hours(1);
 
 fn options(last: usize) -> PruneOptions {
     PruneOptions { keep: Keep::new(last, 0, 0).expect("a rule"), grace: Duration::ZERO }
@@ -166,7 +167,7 @@ async fn a_manifest_that_came_too_late_goes_again() {
     writing.make_old(crate::target::WRITING_STALE_AFTER);
     target.remove(&run.file().path()).await.expect("removed");
     let error = writing.look_back_at(&content).await.expect_err("a file is gone");
-    assert!(matches!(error, TargetError::Missing { .. }), "{error}");
+    assert_matches!(error, TargetError::Missing { .. });
     assert!(!target.has(&name).await.expect("asked"));
 }
 
@@ -218,7 +219,7 @@ async fn a_checkpoint_may_die_at_any_step_and_is_there_whole_or_not_at_all() {
         // Whoever died holds files until its mark is stale.
         if !files_of(&home, "writing").is_empty() {
             let left = prune(&target, &options(9)).await.expect("pruned").files_left;
-            assert!(matches!(left, Some(FilesLeft::Writing { .. })), "{left:?}");
+            assert_matches!(left, Some(FilesLeft::Writing { .. }));
             for mark in files_of(&home, "writing") {
                 let mark = std::fs::File::options().write(true).open(home.path().join("writing").join(mark));
                 let long_ago = std::time::SystemTime::now() - 2 * crate::target::WRITING_STALE_AFTER;
@@ -242,11 +243,11 @@ async fn while_somebody_writes_no_file_goes_and_the_dead_do_not_count() {
     let mut writing = target.begin(&name).await.expect("begun");
     let run = put_rows(&target, 1, [(7, [7.0; 3])]).await.expect("put");
     let left = prune(&target, &options(1)).await.expect("pruned").files_left;
-    assert!(matches!(left, Some(FilesLeft::Writing { mark }) if mark.starts_with("writing/new-")));
-    assert!(matches!(
+    assert_matches!(left, Some(FilesLeft::Writing { mark }) if mark.starts_with("writing/new-"));
+    assert_matches!(
         plan(&target, &options(1)).await.expect("a plan").files_left,
         Some(FilesLeft::Writing { .. })
-    ));
+    );
     // It is paused for so long that it is taken for dead: its file goes, and it hears of that at its end.
     writing.make_old(2 * crate::target::WRITING_STALE_AFTER);
     let report = prune(&target, &options(1)).await.expect("pruned");
@@ -266,7 +267,7 @@ async fn who_begins_waits_for_a_prune_and_not_for_a_dead_one() {
     let mut mark = Mark::put(&target, MarkKind::Pruning, BRIEF).await.expect("a mark");
     let error =
         Writing::begin_within(&target, &name, Duration::from_millis(300)).await.expect_err("it prunes");
-    assert!(matches!(error, TargetError::Pruning { .. }), "{error}");
+    assert_matches!(error, TargetError::Pruning { .. });
     let waiting = tokio::spawn({
         let (target, name) = (target.clone(), name.clone());
         async move { Writing::begin_within(&target, &name, HOUR).await.map(drop) }
@@ -311,8 +312,8 @@ async fn of_two_who_make_one_name_one_does() {
     assert_eq!(usize::from(first.is_ok()) + usize::from(second.is_ok()), 1);
     let found = target.get_manifest(&name).await.expect("there");
     assert_eq!(found, if first.is_ok() { one } else { two });
-    assert!(matches!(first.and(second), Err(TargetError::Exists { .. })));
-    assert!(matches!(target.begin(&name).await, Err(TargetError::Exists { .. })));
+    assert_matches!(first.and(second), Err(TargetError::Exists { .. }));
+    assert_matches!(target.begin(&name).await, Err(TargetError::Exists { .. }));
     assert_eq!(files_of(&home, "writing"), BTreeSet::new());
 }
 

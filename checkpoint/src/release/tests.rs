@@ -1,5 +1,6 @@
 //! Channels that move back and forth, the copies that follow them, and retention.
 
+use std::assert_matches;
 use std::ops::ControlFlow;
 use std::time::Duration;
 
@@ -48,12 +49,12 @@ async fn of_two_moves_from_one_place_one_fails() {
         (Err(lost), Ok(())) => (&names[2], lost),
         both => panic!("{both:?}"),
     };
-    assert!(matches!(lost, ReleaseError::Moved { found, .. } if found.as_ref() == Some(winner)));
+    assert_matches!(lost, ReleaseError::Moved { found, .. } if found.as_ref() == Some(winner));
     one.set(&target, from, Some(winner)).await.expect("a call can be repeated");
 
     let of_fork = release(&target, &mut source, "trial", "fork").await;
     for wrong in [of_fork, named("c1")] {
-        assert!(matches!(one.set(&target, Some(winner), Some(&wrong)).await, Err(ReleaseError::Refused(_))));
+        assert_matches!(one.set(&target, Some(winner), Some(&wrong)).await, Err(ReleaseError::Refused(_)));
     }
     one.set(&target, Some(winner), None).await.unwrap();
     assert!(Channel::all(&target).await.unwrap().is_empty());

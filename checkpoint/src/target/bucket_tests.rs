@@ -1,6 +1,7 @@
 //! Targets in a real bucket, over HTTP and with signatures: all that is done with them; what fails in passing is not noticed; what goes on
 //! failing is an error that names the file, and no half checkpoint; and no text has a credential.
 
+use std::assert_matches;
 use std::io::Write;
 use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex};
@@ -109,7 +110,7 @@ async fn of_two_who_create_one_name_one_does() {
     assert_eq!(created.len(), 1);
     assert_eq!(target.get_manifest(&created[0].name).await.expect("there"), *created[0]);
     for error in done.iter().filter_map(|done| done.as_ref().err()) {
-        assert!(matches!(error, TargetError::Exists { .. }), "{error}");
+        assert_matches!(error, TargetError::Exists { .. });
     }
 }
 
@@ -119,7 +120,7 @@ async fn a_bucket_that_overwrites_is_none_for_checkpoints() {
     let target = target(&bucket);
     bucket.ignore_conditions();
     let error = create(&target, "a", 1, 1.0).await.expect_err("refused");
-    assert!(matches!(error, TargetError::Unconditional { .. }), "{error}");
+    assert_matches!(error, TargetError::Unconditional { .. });
     assert!(bucket.names("one/model/writing").is_empty(), "nobody waits for it");
     // Told not to ask for it, there is nothing to rely on either.
     let bucket = TestBucket::start();
@@ -133,7 +134,7 @@ async fn a_bucket_that_overwrites_is_none_for_checkpoints() {
 async fn a_long_file_goes_and_comes_in_parts() {
     let bucket = TestBucket::start();
     // On a busy machine, the mock takes seconds for a part.
-    let policy = Policy { timeout: Duration::from_secs(60), deadline: Duration::from_secs(80), ..POLICY };
+    let policy = Policy { timeout: Duration::from_mins(1), deadline: Duration::from_secs(80), ..POLICY };
     let target = target_with(&bucket, &bucket.environment(), policy);
     let long: Vec<u8> = (0..(17_u32 << 20)).map(|at| (at ^ (at >> 11)) as u8).collect();
     let long = Bytes::from(long);
@@ -214,7 +215,7 @@ async fn what_goes_on_failing_leaves_the_previous_checkpoint_the_latest() {
                 error.starts_with("s3://models/one/model: ") && error.contains(folder),
                 "{fault:?}: {error}"
             );
-            assert!(began.elapsed() < Duration::from_secs(60), "{fault:?} was waited for");
+            assert!(began.elapsed() < Duration::from_mins(1), "{fault:?} was waited for");
             assert_eq!(names(&target).await, ["before"], "{fault:?}");
             bucket.heal();
         }

@@ -165,7 +165,7 @@ mod tests {
             names.sort();
             names
         };
-        remove_staged(&target, Duration::from_secs(3600)).await.expect("removed");
+        remove_staged(&target, Duration::from_hours(1)).await.expect("removed");
         assert_eq!(names().len(), 6, "they are young");
         remove_staged(&target, Duration::ZERO).await.expect("removed");
         assert_eq!(names(), ["#mine", "a.run#1", "b#", "c#1x"]);

@@ -13,7 +13,7 @@ use crate::manifest::Content;
 use crate::name::CheckpointName;
 
 /// Between two renewals. Several fit in, before anybody takes the mark for stale.
-const RENEW_EVERY: Duration = Duration::from_secs(60);
+const RENEW_EVERY: Duration = Duration::from_mins(1);
 
 /// Without a manifest, the checkpoint is given up.
 type Asked = (Option<Box<Content>>, oneshot::Sender<Result<(), TargetError>>);

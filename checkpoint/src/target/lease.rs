@@ -310,6 +310,8 @@ impl Lease {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::testing::directory;
 
@@ -406,11 +408,11 @@ mod tests {
         let (mut production, mut copy) = (lease("production"), lease("copy"));
         assert_eq!(standing(&mut production, "job", Need { owns: true, ..Need::default() }).await, None);
         let held = standing(&mut copy, "job", RUNS).await;
-        assert!(matches!(held, Some(Standing::Held { owners, .. }) if owners == ["production"]));
+        assert_matches!(held, Some(Standing::Held { owners, .. }) if owners == ["production"]);
 
         production.release(false).await.unwrap();
         copy.release(false).await.unwrap();
         let held = standing(&mut lease("requeued"), "job", RUNS).await;
-        assert!(matches!(held, Some(Standing::Held { owners, .. }) if owners.is_empty()));
+        assert_matches!(held, Some(Standing::Held { owners, .. }) if owners.is_empty());
     }
 }

@@ -104,7 +104,7 @@ pub(crate) use unneeded::Unneeded;
 pub use writing::Writing;
 
 /// A mark of who writes, when it was not renewed for so long, is of somebody who died.
-pub const WRITING_STALE_AFTER: Duration = Duration::from_secs(10 * 60);
+pub const WRITING_STALE_AFTER: Duration = Duration::from_mins(10);
 /// A mark of who collects files, when it was not renewed for so long, is of somebody who died. A prune sends no request in the
 /// second half of this time.
 pub const PRUNING_STALE_AFTER: Duration = Duration::from_secs(40);

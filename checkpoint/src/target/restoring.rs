@@ -14,7 +14,7 @@ use crate::name::CheckpointName;
 
 /// A restore needs only the right to read, so it waits no longer than this for its marker.
 const STORE_WITHIN: Duration = Duration::from_secs(5);
-const RENEW_EVERY: Duration = Duration::from_secs(60);
+const RENEW_EVERY: Duration = Duration::from_mins(1);
 
 /// Dropping it removes the marker.
 #[derive(Debug)]

@@ -1,5 +1,7 @@
 //! Targets: what is put is there, once; what is not whole is no checkpoint; secrets stay secret.
 
+use std::assert_matches;
+
 use tempfile::TempDir;
 
 use super::coding::encode_manifest;
@@ -43,11 +45,11 @@ async fn a_checkpoint_is_there_once_its_manifest_is() {
     assert_eq!(target.list().await.expect("a list"), []);
     let content = content(&target, "one").await;
     assert!(!target.has(&content.name).await.expect("asked"));
-    assert!(matches!(target.get_manifest(&content.name).await, Err(TargetError::Unknown { .. })));
+    assert_matches!(target.get_manifest(&content.name).await, Err(TargetError::Unknown { .. }));
     target.finish(&content).await.expect("a checkpoint");
     assert_eq!(target.get_manifest(&content.name).await.expect("there"), content);
     assert_eq!(target.list().await.expect("a list")[0].name, content.name);
-    assert!(matches!(target.finish(&content).await, Err(TargetError::Exists { .. })), "never changed");
+    assert_matches!(target.finish(&content).await, Err(TargetError::Exists { .. }), "never changed");
 }
 
 #[tokio::test]
@@ -79,7 +81,7 @@ fn urls_that_would_share_a_target_are_refused() {
         "s3://b/%2E/run",
     ];
     for url in ambiguous {
-        assert!(matches!(Target::check_url(url), Err(TargetError::Ambiguous { .. })), "{url:?}");
+        assert_matches!(Target::check_url(url), Err(TargetError::Ambiguous { .. }), "{url:?}");
     }
     for url in ["file:///run%231", "file:///a b/../run", "s3://b/run\n", "s3://b/..run/"] {
         Target::check_url(url).expect(url);
@@ -96,7 +98,7 @@ async fn what_is_there_and_could_not_be_synced_is_not_taken_for_put() {
     let error = unsynced.put_run(&run(0..20)).await.expect_err("it may go");
     assert!(error.to_string().contains("cannot be synced"), "{error}");
     let error = create_manifest(&unsynced, &content, bytes).await.expect_err("it may go");
-    assert!(matches!(&error, TargetError::Unsure { .. }), "{error}");
+    assert_matches!(&error, TargetError::Unsure { .. });
     assert!(target.has(&content.name).await.expect("asked"), "it is there");
 }
 

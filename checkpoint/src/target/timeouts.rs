@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::redact::environment;
 
-const REQUEST_DEFAULT: Duration = Duration::from_secs(60);
+const REQUEST_DEFAULT: Duration = Duration::from_mins(1);
 /// How long after one attempt's timeout another may begin.
 pub(super) const RETRY_MARGIN: Duration = Duration::from_secs(20);
 

@@ -21,7 +21,7 @@ use crate::manifest::{Content, FileEntry};
 use crate::name::CheckpointName;
 
 /// For a prune to end that is under way.
-pub(super) const PRUNE_WAIT_MAX: Duration = Duration::from_secs(120);
+pub(super) const PRUNE_WAIT_MAX: Duration = Duration::from_mins(2);
 /// Between two looks at it.
 const PRUNE_LOOK_EVERY: Duration = Duration::from_millis(200);
 /// Between two looks at the mark's age, while the files are looked at.

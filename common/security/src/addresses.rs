@@ -93,7 +93,7 @@ mod tests {
             std::future::pending::<()>().await;
         });
         let addresses = [frozen, closed, live];
-        let chosen = tokio::time::timeout(Duration::from_secs(60), first_to_answer(&addresses));
+        let chosen = tokio::time::timeout(Duration::from_mins(1), first_to_answer(&addresses));
         assert_eq!(chosen.await, Ok(Some(2)));
         assert_eq!(first_to_answer(&[closed, closed]).await, None);
     }

@@ -129,7 +129,7 @@ impl Authority {
         if hosts.is_empty() {
             return Err(invalid("a certificate needs a host name"));
         }
-        hosts.iter().try_for_each(|host| server_name(host.strip_prefix("*.").unwrap_or(host)).map(drop))
+        hosts.iter().try_for_each(|host| server_name(host.trim_prefix("*.")).map(drop))
     }
 
     /// Creates or renews a node certificate.

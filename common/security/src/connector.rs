@@ -279,7 +279,7 @@ mod tests {
             stream.read_exact(&mut received).await.unwrap();
             received
         };
-        let both = tokio::time::timeout(Duration::from_secs(60), async { tokio::join!(client, server) });
+        let both = tokio::time::timeout(Duration::from_mins(1), async { tokio::join!(client, server) });
         assert_eq!(&both.await.unwrap().1, b"a token");
     }
 }

@@ -142,7 +142,7 @@ impl PushBodyBuilder {
         ids: &[u64],
         occurrences: &[u32],
     ) -> &mut [u8] {
-        debug_assert!(ids.windows(2).all(|pair| pair[0] < pair[1]), "ids ascend strictly");
+        debug_assert!(ids.array_windows().all(|[first, next]| first < next), "ids ascend strictly");
         debug_assert!(occurrences.is_empty() || occurrences.len() == ids.len());
         self.lay_out(table, (operation, encoding), (dim, lr), Names::Ids(ids), occurrences)
     }

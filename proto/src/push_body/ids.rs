@@ -187,7 +187,7 @@ mod tests {
             if check(&bytes, count).is_ok() {
                 let ids: Vec<u64> = Ids::new(&bytes).collect();
                 prop_assert_eq!(ids.len(), count);
-                prop_assert!(ids.windows(2).all(|pair| pair[0] < pair[1]));
+                prop_assert!(ids.array_windows().all(|[first, next]| first < next));
                 prop_assert_eq!(coded(&ids), bytes);
             }
         }

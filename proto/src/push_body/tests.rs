@@ -1,5 +1,7 @@
 //! What bodies parse to, and what is refused.
 
+use std::assert_matches;
+
 use super::*;
 use crate::key::key_of;
 use bytes::Bytes;
@@ -84,7 +86,7 @@ fn occurrences_travel_and_make_it_version_4() {
     for (at, value) in [(HEADER_BYTES + SECTION_BYTES + 16, 0), (HEADER_BYTES + 6, 2)] {
         let mut bad = bytes.to_vec();
         bad[at] = value;
-        assert!(matches!(PushBody::parse_without_checksum(&bad), Err(PushBodyError::Malformed { .. })));
+        assert_matches!(PushBody::parse_without_checksum(&bad), Err(PushBodyError::Malformed { .. }));
     }
 }
 
@@ -161,7 +163,7 @@ fn malformed_ids_are_refused() {
     }
     let mut older = sample().to_vec();
     older[1] = PUSH_VERSION_IDS;
-    assert!(matches!(PushBody::parse(&older), Err(PushBodyError::Malformed { at: 32, .. })));
+    assert_matches!(PushBody::parse(&older), Err(PushBodyError::Malformed { at: 32, .. }));
 }
 
 #[test]
@@ -175,7 +177,7 @@ fn short_ids_make_no_room_for_more_rows() {
     let most = PUSH_BODY_BYTES_HARD_MAX / KEY_BYTES;
     assert_eq!(PushBody::parse(&remove(most)).map(|body| body.version), Ok(PUSH_VERSION_IDS));
     let refused = PushBody::parse(&remove(most + 1)).expect_err("refused");
-    assert!(matches!(refused, PushBodyError::TooLarge { what: "rows", .. }), "{refused}");
+    assert_matches!(refused, PushBodyError::TooLarge { what: "rows", .. });
 }
 
 #[test]
@@ -259,6 +261,6 @@ fn what_changed_on_its_way_is_told_from_what_was_sent_wrong() {
         let mut changed = bytes.to_vec();
         changed[at] ^= 0x10;
         let error = PushBody::parse(&changed).expect_err("it changed");
-        assert!(matches!(error, PushBodyError::Checksum { .. }), "byte {at}: {error}");
+        assert_matches!(error, PushBodyError::Checksum { .. }, "byte {at}: {error}");
     }
 }

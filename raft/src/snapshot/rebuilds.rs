@@ -16,9 +16,9 @@ use crate::type_config::Runtime;
 const LEISURELY_BACKLOG_MAX: u64 = 1 << 30;
 const STALLED_AFTER: Duration = Duration::from_secs(2);
 /// An install reports no progress.
-const INSTALL_STALLED_AFTER: Duration = Duration::from_secs(60);
+const INSTALL_STALLED_AFTER: Duration = Duration::from_mins(1);
 /// A replica that takes no log for this long has none kept for it.
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(60);
+const FORGOTTEN_AFTER: Duration = Duration::from_mins(1);
 
 /// The stages of a rebuild, in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -46,9 +46,9 @@ const CHECK_BYTES: usize = 4 << 20;
 /// For one answer, other than the first and the last.
 const ANSWER_WITHIN: Duration = Duration::from_secs(30);
 /// For the first answer: the receiver may read again all that it has.
-const BEGIN_WITHIN: Duration = Duration::from_secs(10 * 60);
+const BEGIN_WITHIN: Duration = Duration::from_mins(10);
 /// For the last answer: the receiver syncs, verifies and loads.
-const INSTALL_WITHIN: Duration = Duration::from_secs(30 * 60);
+const INSTALL_WITHIN: Duration = Duration::from_mins(30);
 /// It gets more time for a large snapshot, as if it read at this rate.
 const VERIFIED_BYTES_PER_S: u64 = 50 << 20;
 

@@ -1,5 +1,6 @@
 //! Calls between nodes on the log lane.
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -39,10 +40,7 @@ async fn a_call_reaches_the_handler_of_its_node() {
     assert_eq!(call(&cluster, 1, &[7]).await.unwrap()[..], [1, 7]);
     assert_eq!(call(&cluster, 2, &[8]).await.unwrap()[..], [2, 8]);
     let unserved = call(&cluster, 3, &[9]).await;
-    assert!(
-        matches!(unserved, Err(TransportError::Refused { refusal: Refusal::Absent, .. })),
-        "{unserved:?}"
-    );
+    assert_matches!(unserved, Err(TransportError::Refused { refusal: Refusal::Absent, .. }), "{unserved:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -50,13 +48,13 @@ async fn stuck_and_oversized_calls_do_not_hold_up_the_lane() {
     let cluster = Cluster::start(2, &[GROUP], |_| ()).await;
     let _handler = serve(&cluster, 2);
     let oversized = call(&cluster, 2, &vec![1; MESSAGE_BYTES_MAX]).await;
-    assert!(matches!(oversized, Err(TransportError::Full { .. })), "{oversized:?}");
+    assert_matches!(oversized, Err(TransportError::Full { .. }));
 
     // More than a lane has room for. The surplus is refused, where waiting would block the entries behind it.
     let stuck = (0..1100).map(|_| Box::pin(call(&cluster, 2, &[])));
     let (first, _, _waiting) = futures_util::future::select_all(stuck).await;
-    assert!(matches!(first, Err(TransportError::Refused { refusal: Refusal::Busy, .. })), "{first:?}");
+    assert_matches!(first, Err(TransportError::Refused { refusal: Refusal::Busy, .. }));
     let another = call(&cluster, 2, &[1]).await;
-    assert!(matches!(another, Err(TransportError::Refused { refusal: Refusal::Busy, .. })), "{another:?}");
+    assert_matches!(another, Err(TransportError::Refused { refusal: Refusal::Busy, .. }));
     assert_eq!(cluster.add(GROUP, 5).await, 5);
 }

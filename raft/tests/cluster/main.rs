@@ -10,6 +10,7 @@ mod registry;
 #[cfg(feature = "failpoints")]
 mod snapshots;
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -50,7 +51,7 @@ async fn commands_apply_in_call_order_on_every_replica() {
     };
     assert_eq!((replica, &peer), (replica_id(GROUP, leader), &cluster.peers[&leader]));
     let not_serving = cluster.group(follower, GROUP).serving_lease();
-    assert!(matches!(not_serving, Err(NotServing::NotLeader { leader: Some(_) })), "{not_serving:?}");
+    assert_matches!(not_serving, Err(NotServing::NotLeader { leader: Some(_) }));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -173,7 +174,7 @@ async fn leadership_moves_on_request_and_on_clean_shutdown() {
     cluster.add(GROUP, 1).await;
     let from = cluster.wait_leader(GROUP).await;
     let stranger = cluster.group(from, GROUP).transfer_leader(4711, Duration::from_secs(10)).await;
-    assert!(matches!(stranger, Err(GroupError::Membership { .. })), "{stranger:?}");
+    assert_matches!(stranger, Err(GroupError::Membership { .. }));
     assert_ne!(cluster.group(from, GROUP).serving_lease(), Err(NotServing::Transferring), "it leads on");
     let to = cluster.nodes.keys().copied().find(|id| *id != from).expect("three nodes");
     let mut watch = cluster.group(to, GROUP).watch();
@@ -187,7 +188,7 @@ async fn leadership_moves_on_request_and_on_clean_shutdown() {
     cluster.add(GROUP, 2).await;
     let again =
         cluster.group(from, GROUP).transfer_leader(replica_id(GROUP, to), Duration::from_secs(1)).await;
-    assert!(matches!(again, Err(GroupError::NotLeader { .. })), "{again:?}");
+    assert_matches!(again, Err(GroupError::NotLeader { .. }));
 
     let leader = cluster.wait_leader(GROUP).await;
     cluster.shut_down(leader).await;
@@ -241,8 +242,8 @@ async fn an_unknown_command_halts_its_group_only() {
     let Err(ProposeError::Halted { reason }) = outcome else { panic!("{outcome:?}") };
     assert!(reason.contains("an unknown kind"), "{reason}");
     let group = cluster.group(leader, 1);
-    assert!(matches!(group.propose(command(1)), Err(ProposeError::Halted { .. })));
-    assert!(matches!(group.serving_lease(), Err(NotServing::Halted { .. })));
+    assert_matches!(group.propose(command(1)), Err(ProposeError::Halted { .. }));
+    assert_matches!(group.serving_lease(), Err(NotServing::Halted { .. }));
     eventually("it says so", || (group.status().role == Role::Stopped).then_some(())).await;
     assert!(group.status().halted.is_some());
     assert_eq!(cluster.adder(leader, 1).state().sum, 7, "what came before stands");
@@ -261,7 +262,7 @@ async fn a_replica_whose_core_panics_halts_and_another_leads() {
     let reason = eventually("it says so", || group.halted()).await;
     assert!(reason.contains("panicked"), "{reason}");
     assert_eq!(group.status().role, Role::Stopped);
-    assert!(matches!(group.serving_lease(), Err(NotServing::Halted { .. })));
+    assert_matches!(group.serving_lease(), Err(NotServing::Halted { .. }));
     assert_eq!(cluster.add(GROUP, 3).await, 10, "the others go on");
     cluster.nodes[&leader].registry.close(GROUP).await.expect("it can be closed, and opened again");
 }
@@ -332,10 +333,10 @@ async fn what_does_not_fit_is_refused_at_once() {
         }
         assert!(held.len() < 10, "no bound");
     };
-    assert!(matches!(refused, ProposeError::Exhausted { .. }), "{refused}");
+    assert_matches!(refused, ProposeError::Exhausted { .. });
     assert!(refused.is_retryable_here() && refused.is_not_proposed());
     let too_large = group.propose(padded(1, 100_000_000)).err().expect("refused");
-    assert!(matches!(too_large, ProposeError::TooLarge { .. }), "{too_large}");
+    assert_matches!(too_large, ProposeError::TooLarge { .. });
     // And its lease runs out.
     eventually("the lease runs out", || {
         matches!(group.serving_lease(), Err(NotServing::LeaseExpired { .. } | NotServing::NotLeader { .. }))

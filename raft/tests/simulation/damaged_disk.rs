@@ -6,6 +6,7 @@
 //!
 //! Not here: every bit of a log, one after the other (`evershard-storage`), a bit that flips while the log is open (`known_bugs`).
 
+use std::assert_matches;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +20,7 @@ use evershard_storage::testing::{Loss, SimDisk};
 use evershard_test_runtime::SimRuntime;
 
 /// Nothing that should happen takes this long, in simulated time.
-const PATIENCE: Duration = Duration::from_secs(60);
+const PATIENCE: Duration = Duration::from_mins(1);
 
 #[test]
 fn a_flipped_bit_is_harmless_or_costs_its_node_one_replica() {
@@ -123,7 +124,7 @@ async fn replace(world: &World, damaged: usize) {
     let id = world.nodes[damaged].id;
     let live = world.nodes[damaged].live.as_ref().expect("it runs");
     let refused = live.log.group(GROUP, replica(id));
-    assert!(matches!(refused, Err(LogError::Quarantined { .. })), "{refused:?}");
+    assert_matches!(refused, Err(LogError::Quarantined { .. }));
     let deadline = now() + PATIENCE;
     loop {
         let leader = world.live().map(|(_, live)| &live.group).find(|group| group.serving_lease().is_ok());

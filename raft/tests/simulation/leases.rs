@@ -5,6 +5,7 @@
 //!
 //! Not here: everything at random (`main.rs`).
 
+use std::assert_matches;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -136,7 +137,7 @@ fn a_leader_that_is_asked_to_hand_over_to_itself_goes_on_serving() {
         let leader = world.settled_leader(1).await;
         let group = world.nodes[leader].live.as_ref().expect("it runs").group.clone();
         let refused = group.transfer_leader(group.replica(), Duration::from_secs(1)).await;
-        assert!(matches!(refused, Err(GroupError::Membership { .. })), "{refused:?}");
+        assert_matches!(refused, Err(GroupError::Membership { .. }));
         assert_eq!(group.serving_lease(), Ok(()));
         true
     });

@@ -83,7 +83,7 @@ impl World {
     /// Mends everything and waits until all agree.
     pub async fn settle(&mut self) {
         self.mend_all().await;
-        let deadline = now() + Duration::from_secs(60);
+        let deadline = now() + Duration::from_mins(1);
         loop {
             self.propose(u64::MAX);
             SimRuntime::sleep(Duration::from_millis(500)).await;

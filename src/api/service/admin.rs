@@ -27,8 +27,8 @@ use crate::access::{Tenant, set_subject};
 use crate::service_macro::service;
 
 /// Unless whoever asks for it says otherwise.
-const SCRUB_WITHIN: Duration = Duration::from_secs(120);
-const SCRUB_WITHIN_MAX: Duration = Duration::from_secs(86_400);
+const SCRUB_WITHIN: Duration = Duration::from_mins(2);
+const SCRUB_WITHIN_MAX: Duration = Duration::from_hours(24);
 
 /// The admin service.
 #[derive(Clone, new)]

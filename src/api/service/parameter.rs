@@ -43,7 +43,7 @@ use crate::service_macro::service;
 const ROOM_WITHIN: Duration = Duration::from_secs(2);
 /// For a push in the log to be applied, which without a quorum may take for ever. Its client has asked again long since, and what it holds
 /// of the bounds is wanted by others.
-const ANSWER_WITHIN: Duration = if cfg!(test) { Duration::from_millis(50) } else { Duration::from_secs(60) };
+const ANSWER_WITHIN: Duration = if cfg!(test) { Duration::from_millis(50) } else { Duration::from_mins(1) };
 
 /// The parameter service of a node. Cheap to clone.
 #[derive(Clone, new)]

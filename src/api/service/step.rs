@@ -322,7 +322,7 @@ pub(super) fn is_of(publication: &StepPublication, worker: &WorkerIdentity, step
     let contributors = &publication.contributors;
     (publication.job, publication.step) == (worker.job, step)
         && !contributors.is_empty()
-        && contributors.windows(2).all(|pair| pair[0].rank < pair[1].rank)
+        && contributors.array_windows().all(|[first, next]| first.rank < next.rank)
 }
 
 #[cfg(test)]

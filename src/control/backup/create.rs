@@ -63,7 +63,7 @@ const RESTARTS_MAX: u32 = 3;
 /// A replica runs four such scans at a time, and a restore needs one. Further checkpoints wait, in order.
 const CHECKPOINTS_AT_ONCE: usize = 3;
 /// Those that run have deadlines of their own, but may write terabytes.
-const TURN_WITHIN: Duration = Duration::from_secs(24 * 3600);
+const TURN_WITHIN: Duration = Duration::from_hours(24);
 
 /// Where the events go.
 pub(crate) type Events = mpsc::Sender<Result<CreateCheckpointEvent, tonic::Status>>;

@@ -34,7 +34,7 @@ use super::target::{create_target, target_error};
 
 /// From the time that the replica is ready until it has applied the cut: workers are waited for meanwhile, for a day if somebody says so.
 /// Whoever asked is gone before, if anything is wrong.
-const CUT_WITHIN: Duration = Duration::from_secs(25 * 60 * 60);
+const CUT_WITHIN: Duration = Duration::from_hours(25);
 /// For the leader to say how far the group is, and then for this replica to come there. Whoever asks waits for both.
 const CATCH_UP_WITHIN: Duration = Duration::from_secs(1);
 

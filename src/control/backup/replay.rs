@@ -52,7 +52,7 @@ mod splits;
 mod wanted;
 
 /// For what was committed before the request to be archived, when its cluster is this one.
-const ARCHIVED_WITHIN: Duration = Duration::from_secs(60);
+const ARCHIVED_WITHIN: Duration = Duration::from_mins(1);
 /// What a replayed checkpoint was made of, in its metadata.
 const FROM: &str = "replayed.from";
 /// To which point.

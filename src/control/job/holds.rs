@@ -474,7 +474,7 @@ mod tests {
         assert!(holds.is_held(&Scope::all()));
         drop(held);
         assert!(!holds.is_held(&Scope::all()));
-        tokio::time::timeout(Duration::from_secs(60), over).await.expect("told");
+        tokio::time::timeout(Duration::from_mins(1), over).await.expect("told");
     }
 
     #[test]

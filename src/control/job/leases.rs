@@ -177,7 +177,7 @@ mod tests {
         let table = Table::default();
         table.renew_at(1, began);
         table.note_served((1, began));
-        let woken = began + Duration::from_secs(60);
+        let woken = began + Duration::from_mins(1);
         assert!(table.expired(1, vec![(1, Duration::from_secs(1))], woken).is_empty());
     }
 

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
 /// A job that has been silent for this long has no worker waiting for a step.
-const IDLE: Duration = Duration::from_secs(120);
+const IDLE: Duration = Duration::from_mins(2);
 
 /// Runs until `stop`.
 pub(super) async fn run(replicas: Arc<Replicas>, view: Arc<MetaView>, stop: CancellationToken) {

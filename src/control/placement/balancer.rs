@@ -42,7 +42,7 @@ const COPIES_PER_NODE: usize = 2;
 const SHARED_COPY_BYTES_MAX: u64 = 32 << 20;
 const TRANSFERS_AT_ONCE: usize = 8;
 /// A leadership is not given to the same process again for this long. That process may have had a reason to pass it on.
-const TRANSFER_PAUSE: Duration = Duration::from_secs(60);
+const TRANSFER_PAUSE: Duration = Duration::from_mins(1);
 
 /// Repairs and balances the cluster.
 #[derive(new)]

@@ -15,7 +15,7 @@ use evershard_proto::v1::{
 };
 use parking_lot::Mutex;
 
-const STALLED_AFTER: Duration = Duration::from_secs(60);
+const STALLED_AFTER: Duration = Duration::from_mins(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Key {

@@ -18,7 +18,7 @@ use evershard_proto::v1::{ErrorKind, Pin, TransferLeaderRequest};
 pub const FORWARDED_METADATA: &str = "evershard-forwarded";
 const TRANSFER_WITHIN: Duration = Duration::from_secs(5);
 /// How long balancing leaves alone what an operator placed.
-const PIN_FOR: Duration = Duration::from_secs(600);
+const PIN_FOR: Duration = Duration::from_mins(10);
 /// A transfer goes ahead without its pin and the check of its attempt, because it may be needed while the meta group is down.
 const PIN_WITHIN: Duration = Duration::from_secs(1);
 

@@ -34,7 +34,7 @@ use super::schedule::outcome;
 const PAUSE: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// For the shards' leaders to take the entry.
-const PROPOSE_WITHIN: Duration = Duration::from_secs(120);
+const PROPOSE_WITHIN: Duration = Duration::from_mins(2);
 
 /// By group, where its log ended when that was first seen after the scrub's entry was committed: the entry is not behind it.
 type LogEnds = BTreeMap<u64, u64>;

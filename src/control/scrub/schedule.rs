@@ -27,7 +27,7 @@ use super::coordinator::ScrubCoordinator;
 
 /// For one shard, both passes over it: a replica of many gigabytes is read from its disk beside everything else. It may
 /// also take a quarter of the interval.
-const SHARD_WITHIN: Duration = Duration::from_secs(3600);
+const SHARD_WITHIN: Duration = Duration::from_hours(1);
 
 /// A random part of it.
 fn part_of(interval: Duration) -> Duration {
@@ -128,7 +128,7 @@ mod tests {
 
     #[test]
     fn the_offset_is_within_the_interval_and_not_always_the_same() {
-        let day = Duration::from_secs(86_400);
+        let day = Duration::from_hours(24);
         let offsets: Vec<Duration> = (0..64).map(|_| part_of(day)).collect();
         assert!(offsets.iter().all(|offset| *offset < day), "{offsets:?}");
         let half = offsets.iter().filter(|offset| **offset < day / 2).count();

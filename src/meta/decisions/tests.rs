@@ -262,7 +262,7 @@ impl World {
     fn agrees(&self) -> bool {
         let sums = self.shards.iter().flat_map(|shard| &shard.applied).map(|((step, _), sum)| (step, sum));
         let sums: Vec<_> = sums.collect::<BTreeSet<_>>().into_iter().collect();
-        sums.windows(2).all(|pair| pair[0].0 != pair[1].0)
+        sums.array_windows().all(|[first, next]| first.0 != next.0)
     }
 
     fn counts_once(&self) -> bool {

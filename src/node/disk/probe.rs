@@ -135,7 +135,7 @@ mod tests {
     fn wait_until(is_so: impl Fn() -> bool) {
         let since = Instant::now();
         while !is_so() {
-            assert!(since.elapsed() < Duration::from_secs(60), "it never came to that");
+            assert!(since.elapsed() < Duration::from_mins(1), "it never came to that");
             thread::sleep(PAUSE);
         }
     }

@@ -10,9 +10,9 @@ use evershard_proto::v1::{
 use evershard_storage::mutants::Mutant;
 
 /// How long health reports a refusal.
-const REFUSAL_REPORTED_FOR: Duration = Duration::from_secs(60);
+const REFUSAL_REPORTED_FOR: Duration = Duration::from_mins(1);
 /// The same for a rollback, after which the node continues.
-const ROLLBACK_REPORTED_FOR: Duration = Duration::from_secs(3600);
+const ROLLBACK_REPORTED_FOR: Duration = Duration::from_hours(1);
 /// A running node stores this much less of its peers' progress than it knows. Snapshots of all disks are never quite
 /// simultaneous, and must not accuse each other when they are restored together.
 const SNAPSHOT_SKEW: u64 = 300;

@@ -262,6 +262,8 @@ pub(super) fn replica_of(name: &OsStr) -> Option<(u64, u64)> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use evershard_formats::golden::server_golden;
     use evershard_formats::{bytes_or_damaged, frugal};
     use proptest::prelude::*;
@@ -322,7 +324,7 @@ mod tests {
         assert!(durable_file::read(&path, MAGIC, VERSION_PLAIN).is_ok());
         recovered().write(data).expect("write");
         let refused = durable_file::read(&path, MAGIC, VERSION_PLAIN);
-        assert!(matches!(refused, Err(DurableFileError::OtherVersion { found: 2, .. })), "{refused:?}");
+        assert_matches!(refused, Err(DurableFileError::OtherVersion { found: 2, .. }));
         assert_eq!(Identity::read(data, "c", 1).expect("read"), Some(recovered()));
     }
 

@@ -27,7 +27,7 @@ use crate::disk::DiskWatch;
 const MEASURE_EVERY: Duration = Duration::from_secs(5);
 /// With very many tables, the pause is this many times as long as the measurement, up to the maximum.
 const MEASURE_PAUSE_FACTOR: u32 = 100;
-const MEASURE_PAUSE_MAX: Duration = Duration::from_secs(60);
+const MEASURE_PAUSE_MAX: Duration = Duration::from_mins(1);
 
 /// By replica and table.
 type Measurements = HashMap<(u64, u32), Measured>;

@@ -238,7 +238,7 @@ mod tests {
                 threads.flatten().map(|thread| std::fs::read_to_string(thread.path().join("comm")));
             names.any(|found| found.is_ok_and(|found| found.trim_end() == name))
         };
-        let until = Instant::now() + Duration::from_secs(60);
+        let until = Instant::now() + Duration::from_mins(1);
         for name in VITAL {
             // It takes its name when it has begun.
             while !is_there(name) {

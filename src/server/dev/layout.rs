@@ -353,6 +353,7 @@ fn flag_of(durability: Durability) -> &'static str {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::collections::BTreeSet;
 
     use evershard_formats::{bytes_or_damaged, frugal};
@@ -396,7 +397,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let layout = Layout::new(dir.path()).unwrap();
         let asked = DevArgs { nodes: Some(2), replicas: Some(3), ..args(dir.path()) };
-        assert!(matches!(Settings::resolve(&layout, &asked), Err(DevError::Invalid { .. })));
+        assert_matches!(Settings::resolve(&layout, &asked), Err(DevError::Invalid { .. }));
         let fewer = DevArgs { nodes: Some(2), ..args(dir.path()) };
         assert_eq!(Settings::resolve(&layout, &fewer).unwrap().replicas, 2);
     }
@@ -412,7 +413,7 @@ mod tests {
         );
         assert_eq!(settings.http_port(3), 7405);
         let high = DevArgs { base_port: Some(65_533), ..args(dir.path()) };
-        assert!(matches!(Settings::resolve(&layout, &high), Err(DevError::Invalid { .. })));
+        assert_matches!(Settings::resolve(&layout, &high), Err(DevError::Invalid { .. }));
     }
 
     #[test]

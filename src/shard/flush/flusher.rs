@@ -27,7 +27,7 @@ use super::{DurableIndex, flush_replica, spill_replica};
 use crate::{ShardMachine, status, warm_up};
 
 /// How often a replica remembers which of its rows are hot, and how many times as long as that took it rests at least.
-const REMEMBER: Duration = Duration::from_secs(60);
+const REMEMBER: Duration = Duration::from_mins(1);
 const REMEMBER_REST: u32 = 100;
 /// How often the thread looks who is due.
 const LOOK: Duration = Duration::from_millis(50);

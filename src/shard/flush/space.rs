@@ -27,7 +27,7 @@ const OBSOLETE_PERCENT_MIN: u64 = 3;
 /// After a failed compaction, the next one waits as long as that took, and at least this long.
 const RETRY_PAUSE_MIN: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 5 });
 /// How long a drop waits for RocksDB to start its merge. Other stores may have the threads.
-const MERGE_STARTS_WITHIN: Duration = Duration::from_secs(60);
+const MERGE_STARTS_WITHIN: Duration = Duration::from_mins(1);
 /// Below this size, compacting a store is cheaper than creating a new one.
 const STORE_BYTES_MIN: u64 = if cfg!(test) { 1 } else { 2 << 20 };
 /// Less is not worth a compaction.

@@ -599,7 +599,7 @@ mod tests {
     fn what_nobody_will_ask_for_gives_its_bytes_back() {
         let budget = Arc::new(Semaphore::new(10));
         let buffer = StepBuffer::default();
-        let long = Duration::from_secs(600);
+        let long = Duration::from_mins(10);
         let fill = |term| {
             let held = Arc::clone(&budget).try_acquire_many_owned(4).unwrap();
             let body = PushBodyBuilder::new(0).finish(0, 1, 5);

@@ -15,7 +15,7 @@ use super::allocator::Allocated;
 const SCARCE_DECAY_MS: isize = 10_000;
 const AMPLE_DECAY_MS: isize = 120_000;
 /// Returning the pages ends the scarcity. Without a pause, the node would collect them again at once.
-const SCARCE_FOR: Duration = Duration::from_secs(60);
+const SCARCE_FOR: Duration = Duration::from_mins(1);
 /// Free pages may take one part in this many of the host's available memory.
 const HOST_PARTS: u64 = 4;
 

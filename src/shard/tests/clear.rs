@@ -1,6 +1,8 @@
 //! Clearing a table: rows in memory, on disk and in between go at one entry, and stay gone through flushes, restarts and replay;
 //! what is pushed behind it stays.
 
+use std::assert_matches;
+
 use evershard_model::{KeyRange, PushOutcome};
 use evershard_proto::key::key_of;
 use evershard_proto::push_body::Operation;
@@ -257,7 +259,7 @@ fn a_digest_is_of_its_index_or_skipped() {
     apply(other, command(13, evershard_proto::shard_command::ShardCommand::Scrub { scrub_id: 6 }.encode()));
     other.run_scans();
     assert_eq!(machine.scrub_result(6), other.scrub_result(6));
-    assert!(matches!(machine.scrub_result(6), Some(ScrubResult::Done { index: 13, .. })));
+    assert_matches!(machine.scrub_result(6), Some(ScrubResult::Done { index: 13, .. }));
 }
 
 #[test]
@@ -279,7 +281,7 @@ fn a_digest_has_a_table_as_it_was_that_is_cleared_and_then_dropped() {
         true
     });
     undisturbed.machine().run_scans();
-    assert!(matches!(machine.scrub_result(5), Some(ScrubResult::Done { index: 10, .. })));
+    assert_matches!(machine.scrub_result(5), Some(ScrubResult::Done { index: 10, .. }));
     assert_eq!(machine.scrub_result(5), undisturbed.machine().scrub_result(5));
 }
 

@@ -1,5 +1,6 @@
 //! Rows that are on disk only: read on use, brought to memory if they are still what was read, counted without being read.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -130,7 +131,7 @@ fn a_warm_up_that_finds_no_place_is_tried_again() {
     replica.crash();
     let machine = replica.machine();
     let cuts: Vec<_> = (0..4).map(|number| cut::cut_here(machine, number, None).expect("a place")).collect();
-    assert!(matches!(cut::cut_here(machine, 4, None), Err(SkipReason::Busy)));
+    assert_matches!(cut::cut_here(machine, 4, None), Err(SkipReason::Busy));
     let scrubber = Scrubber::start().expect("a thread");
     scrubber.add(machine);
     let no_place = Some(ScrubResult::Skipped(SkipReason::Busy));
@@ -413,7 +414,7 @@ fn a_row_that_does_not_fit_its_table_is_damage() {
     let keys = key_of(2, 1).to_le_bytes();
     let mut rows = BytesMut::new();
     let refused = machine.pull(2, &keys, None, &mut rows);
-    assert!(matches!(refused, Err(ReadError::Disk { table: 2, .. })), "{refused:?}");
+    assert_matches!(refused, Err(ReadError::Disk { table: 2, .. }));
     assert!(rows.is_empty() && told.load(Ordering::SeqCst));
     assert!(own_scans::digest(&machine).is_none(), "a scrub finds it too");
     let index = machine.applied().expect("some").index + 1;

@@ -1,5 +1,6 @@
 //! Flushes at any moment, crashes at any moment: what recovers and replays is, to the bit, what never stopped.
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use evershard_model::KeyRange;
@@ -150,7 +151,7 @@ pub(super) fn live_through(replica: &mut Replica, entries: &[CommittedEntry], ev
                         next(&machine, entries);
                     }
                 });
-                assert!(matches!(result, Ok(None) | Err(_)));
+                assert_matches!(result, Ok(None) | Err(_));
                 assert_eq!(machine.snapshot_mark(), before);
             }
             Event::Spill { between } => {
@@ -318,8 +319,9 @@ fn a_replica_that_is_ahead_of_its_log_serves_nothing() {
     assert!(!machine.ready());
     assert!(own_scans::digest(machine).is_none());
     let refused = machine.reader().pull(2, &[], None, &mut bytes::BytesMut::new());
-    assert!(
-        matches!(refused, Err(crate::read::ReadError::NotReady { applied: 2, complete_at: 3, .. })),
+    assert_matches!(
+        refused,
+        Err(crate::read::ReadError::NotReady { applied: 2, complete_at: 3, .. }),
         "{refused:?}"
     );
     apply(machine, later);

@@ -1,5 +1,7 @@
 //! Values that are not finite: what each policy does to rows, in pushes, assigns, additions and steps, and what is counted of it.
 
+use std::assert_matches;
+
 use bytes::Bytes;
 use evershard_model::{Action, CommandOutcome, KeyRange, PushOutcome, RefusalKind, Source};
 use evershard_proto::key::key_of;
@@ -79,7 +81,7 @@ fn a_push_goes_by_its_tables_policy_and_is_counted_once() {
     let machine = replica.machine();
     let rows = [(7, [1.0, NAN]), (8, [-1.0, 2.0]), (9, [-INF, INF]), (8, [-1.0, INF])];
     let refused = push(machine, 4, body(5, 1, REJECT, Operation::Gradient, &rows));
-    assert!(matches!(refused, PushOutcome::Refused(refusal) if refusal.kind == RefusalKind::NonFinite));
+    assert_matches!(refused, PushOutcome::Refused(refusal) if refusal.kind == RefusalKind::NonFinite);
     assert_eq!(
         push(machine, 5, body(5, 2, SKIP, Operation::Gradient, &rows)),
         PushOutcome::Applied { index: 5 }
@@ -239,7 +241,7 @@ fn large_and_tiny_values_and_negative_zero_are_finite_under_every_policy() {
     // Four times 1e38 is more than f32 holds.
     let four = [(1, [1e38, 1.0]), (1, [1e38, 1.0]), (1, [1e38, 1.0]), (1, [1e38, 1.0])];
     let outcome = push(machine, 13, body(5, 10, REJECT, Operation::Gradient, &four));
-    assert!(matches!(outcome, PushOutcome::Refused(refusal) if refusal.kind == RefusalKind::NonFinite));
+    assert_matches!(outcome, PushOutcome::Refused(refusal) if refusal.kind == RefusalKind::NonFinite);
     push(machine, 14, body(5, 11, SKIP, Operation::Gradient, &four));
     assert_eq!(row(machine, SKIP, 1), [-1e38, 1e38]);
     assert_eq!(last(machine, SKIP), (Source::Session(5), Action::Skipped, 1, 1, 0, true));

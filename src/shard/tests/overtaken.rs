@@ -1,6 +1,7 @@
 //! Reads and scans that an install, or a dropped table, overtakes between two of their steps: what they answer was true at some moment,
 //! or they say that they cannot tell.
 
+use std::assert_matches;
 use std::cell::RefCell;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -76,7 +77,7 @@ fn what_reads_while_a_snapshot_is_installed_finds_rows_of_one_state() {
     let (sender, receiver) = (filled(2), cold());
     sender.machine().run_scans();
     let expected = sender.machine().scrub_result(SCRUB);
-    assert!(matches!(expected, Some(ScrubResult::Done { index: 4, .. })), "{expected:?}");
+    assert_matches!(expected, Some(ScrubResult::Done { index: 4, .. }));
     let (mark, links) = snapshot(&sender);
     INSTALLING.set(Some(Arc::clone(receiver.machine())));
     receiver.machine().install_snapshot(&mark, &links).expect("installed");
@@ -96,7 +97,7 @@ fn a_pull_that_looks_at_the_disk_after_an_install_does_not_go_back() {
     receiver.machine().install_snapshot(&mark, &links).expect("installed");
     // There is no row now, and there was one at entry 4.
     let read = cold.expect("a row on disk").read(None, &mut rows);
-    assert!(matches!(read, Err(ReadError::Disk { table: TABLE, .. })), "{read:?}");
+    assert_matches!(read, Err(ReadError::Disk { table: TABLE, .. }));
 }
 
 /// Its disk holds the new state, its memory the old one: a mix of both would be neither.
@@ -111,9 +112,9 @@ fn a_replica_whose_install_failed_half_way_answers_nothing() {
     let other = SnapshotMark { position: None, ..mark };
     machine.install_snapshot(&other, &links).expect_err("it ends elsewhere");
     let read = cold.expect("a row on disk").read(None, &mut rows);
-    assert!(matches!(read, Err(ReadError::Disk { table: TABLE, .. })), "{read:?}");
+    assert_matches!(read, Err(ReadError::Disk { table: TABLE, .. }));
     let refused = machine.reader().pull(TABLE, &keys, None, &mut rows);
-    assert!(matches!(refused, Err(ReadError::GivenUp { .. })), "{refused:?}");
+    assert_matches!(refused, Err(ReadError::GivenUp { .. }));
     assert!(!machine.ready() && own_scans::digest(machine).is_none());
     assert_eq!(flush(machine), None, "the old shard metadata would become that of the new rows");
     machine.apply(&[command(5, clear(1, 3, TABLE))]).expect_err("it must be rebuilt");
@@ -131,7 +132,7 @@ fn a_pull_that_looks_at_the_disk_after_its_table_is_dropped_makes_up_no_rows() {
     flush(machine);
     assert!(!machine.store().has_rows(TABLE).expect("read"));
     let read = cold.expect("a row on disk").read(None, &mut rows);
-    assert!(matches!(read, Err(ReadError::UnknownTable { table: TABLE, .. })), "{read:?}");
+    assert_matches!(read, Err(ReadError::UnknownTable { table: TABLE, .. }));
 }
 
 /// Before, only the next entry roused the scrubber. On an idle cluster there is none, and sizes were not known.

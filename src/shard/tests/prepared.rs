@@ -119,7 +119,7 @@ fn a_bit_that_flips_between_prepare_and_commit_halts_the_replica_and_changes_no_
 
 #[test]
 fn a_flush_waits_for_a_commit_but_not_when_it_must_begin_nor_twice_for_a_stalled_step() {
-    const LONG: Duration = Duration::from_secs(60);
+    const LONG: Duration = Duration::from_mins(1);
     let replica = Replica::new(1, KeyRange::ALL);
     let machine = replica.machine();
     machine.apply(&[command(1, schema(TABLE, false)), prepare(2, 3, 0), prepare(3, 3, 1)]).unwrap();

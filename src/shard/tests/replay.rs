@@ -1,5 +1,6 @@
 //! A shard of a checkpoint that is replayed with the archived log is the shard itself, to the bit; and it stops where it is told to.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -376,11 +377,11 @@ fn whoever_is_gone_ends_it() {
     let folder = place.home.path().join("unwanted");
     let options = || ShardOptions::new(KeyRange::ALL);
     let error = revive(&revived, &folder, (&place.rocks, options()), &|| false).expect_err("nobody wants it");
-    assert!(matches!(error, ReplayError::Unwanted), "{error}");
+    assert_matches!(error, ReplayError::Unwanted);
     let machine = revive(&revived, &place.home.path().join("wanted"), (&place.rocks, options()), &|| true)
         .expect("revived");
     let entries = place.archive().entries(4, 1);
-    let later = Instant::now() + Duration::from_secs(60);
+    let later = Instant::now() + Duration::from_mins(1);
     let error = replay(&machine, entries, &to_index(99), later, &mut |reached| reached.entries == 0);
-    assert!(matches!(error, Err(ReplayError::Unwanted)), "{error:?}");
+    assert_matches!(error, Err(ReplayError::Unwanted));
 }

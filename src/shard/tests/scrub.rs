@@ -1,5 +1,6 @@
 //! A digest taken slice by slice, while everything changes, is the digest of the stopped world.
 
+use std::assert_matches;
 use std::cell::RefCell;
 use std::sync::Arc;
 
@@ -105,7 +106,7 @@ fn a_scrub_below_what_the_rows_hold_is_skipped() {
     assert_eq!(replica.machine().applied().expect("some").index, 3);
     apply(replica.machine(), entries[2].clone());
     replica.machine().run_scans();
-    assert!(matches!(replica.machine().scrub_result(8), Some(ScrubResult::Done { index: 4, .. })));
+    assert_matches!(replica.machine().scrub_result(8), Some(ScrubResult::Done { index: 4, .. }));
     assert_eq!(replica.machine().scrub_result(9), None);
 }
 
@@ -134,7 +135,7 @@ fn the_scrubber_takes_digests_by_itself() {
     while machine.scrub_result(5) == Some(ScrubResult::Pending) {
         std::thread::yield_now();
     }
-    assert!(matches!(machine.scrub_result(5), Some(ScrubResult::Done { index: 2, .. })));
+    assert_matches!(machine.scrub_result(5), Some(ScrubResult::Done { index: 2, .. }));
 }
 
 /// The scrubber is awake for another replica, and done with this one's scan before apply goes on.
@@ -152,7 +153,7 @@ fn a_digest_that_is_there_at_once_stays() {
     apply(machine, command(2, ShardCommand::Scrub { scrub_id: 7 }.encode()));
     machine.run_scans();
     let result = machine.scrub_result(7);
-    assert!(matches!(result, Some(ScrubResult::Done { index: 2, .. })), "{result:?}");
+    assert_matches!(result, Some(ScrubResult::Done { index: 2, .. }));
 }
 
 #[test]
@@ -170,7 +171,7 @@ fn a_scrub_that_was_proposed_twice_is_of_its_first_entry() {
         apply(machine, command(4, ShardCommand::Scrub { scrub_id: 7 }.encode()));
         machine.run_scans();
         let result = machine.scrub_result(7);
-        assert!(matches!(result, Some(ScrubResult::Done { index: 2, .. })), "{is_over}: {result:?}");
+        assert_matches!(result, Some(ScrubResult::Done { index: 2, .. }), "{is_over}: {result:?}");
     }
 }
 

@@ -1,5 +1,7 @@
 //! Dense tensors in the state machine: what apply refuses and records, padding, and which blocks changed.
 
+use std::assert_matches;
+
 use bytes::{Bytes, BytesMut};
 use evershard_model::{CommandOutcome, KeyRange, PushOutcome, Refusal, RefusalKind};
 use evershard_proto::key::key_of;
@@ -84,7 +86,7 @@ fn a_block_that_is_not_there_is_refused_and_that_is_recorded() {
         assert_eq!(replica.machine().recorded_outcome(1, seq), Some(PushOutcome::Refused(refusal)));
     }
     let refused = replica.machine().pull(TABLE, &key_of(TABLE, 2).to_le_bytes(), None, &mut BytesMut::new());
-    assert!(matches!(refused, Err(ReadError::OutOfRange { block: 2, blocks: 2, .. })), "{refused:?}");
+    assert_matches!(refused, Err(ReadError::OutOfRange { block: 2, blocks: 2, .. }));
 }
 
 #[test]

@@ -229,6 +229,8 @@ fn slot_crc(bytes: &[u8; SLOT_BYTES]) -> u32 {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::testing::{Loss, SimDisk};
     use evershard_formats::{bytes_or_damaged, frugal, one_bit};
@@ -289,7 +291,7 @@ mod tests {
         assert!(disk.flip_bit(floor.path(), 4096 * 8 + 300));
         assert_eq!(read(&disk), record(100));
         assert!(disk.flip_bit(floor.path(), 300));
-        assert!(matches!(Floor::read(&disk, Path::new("/log")).unwrap(), FloorFound::Unreadable));
+        assert_matches!(Floor::read(&disk, Path::new("/log")).unwrap(), FloorFound::Unreadable);
     }
 
     #[test]

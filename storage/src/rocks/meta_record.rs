@@ -211,6 +211,8 @@ fn put_block(bytes: &mut Vec<u8>, block: &[u8]) -> Option<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use evershard_formats::{bytes_or_damaged, damaged, frugal};
     use proptest::prelude::*;
 
@@ -267,7 +269,7 @@ mod tests {
         disk.create_dir_all(directory).unwrap();
         disk.create(&directory.join("meta")).unwrap().write_all_at(&newer, 0).unwrap();
         let error = MetaRecord::read(&disk, directory).unwrap_err();
-        assert!(matches!(error, StoreError::OtherVersion { found: 4, known: 3, .. }), "{error}");
+        assert_matches!(error, StoreError::OtherVersion { found: 4, known: 3, .. });
         assert!(!error.is_damage(), "an older build must not have it rebuilt");
     }
 

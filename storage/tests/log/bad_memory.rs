@@ -1,5 +1,7 @@
 //! Bits flip in memory, where the log keeps its recent entries: who reads gets what was appended, or an error.
 
+use std::assert_matches;
+
 use crate::model::{entry, ok, open};
 use evershard_storage::log::{Driver, LogError};
 use evershard_storage::testing::{SimDisk, flip_cached_bit};
@@ -58,7 +60,7 @@ fn damage_to_what_is_not_durable_yet_quarantines_the_group() {
     let error = groups[0].read(0..2, u64::MAX).unwrap_err();
     assert_eq!(error.kind(), std::io::ErrorKind::InvalidData);
     assert!(error.to_string().contains("entry 1 was corrupted in memory"), "{error}");
-    assert!(matches!(log.group(1, 10), Err(LogError::Quarantined { .. })));
+    assert_matches!(log.group(1, 10), Err(LogError::Quarantined { .. }));
     assert_eq!(log.damaged().len(), 1);
     assert_eq!(groups[1].read(0..2, u64::MAX).unwrap().len(), 2);
     while log.pump() {}

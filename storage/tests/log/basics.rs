@@ -1,5 +1,7 @@
 //! What the log does while it runs, and after an orderly restart.
 
+use std::assert_matches;
+
 use crate::model::{Model, contents, count, entry, ok, open, open_with, options, segments};
 use crate::script::{Run, steps};
 use bytes::Bytes;
@@ -42,7 +44,7 @@ fn a_log_that_must_exist_is_not_made_up() {
     let must_exist = || LogOptions { must_exist: true, ..options(&Arc::default()) };
     for _ in 0..2 {
         let refused = open_with(must_exist(), &disk, Driver::Inline);
-        assert!(matches!(refused, Err(LogError::Gone { .. })));
+        assert_matches!(refused, Err(LogError::Gone { .. }));
         assert!(segments(&disk).is_empty());
     }
     drop(open(&disk, Driver::Inline).unwrap());
@@ -163,10 +165,10 @@ fn refused_calls_change_nothing() {
     group.save_vote(Bytes::from_static(b"late"), error());
     assert_eq!(errors.load(Ordering::SeqCst), 4);
     let small = LogOptions { segment_bytes: 10, ..options(&Arc::default()) };
-    assert!(matches!(
+    assert_matches!(
         open_with(small, &disk, Driver::Inline),
         Err(LogError::InvalidOption { field: "segment_bytes", .. })
-    ));
+    );
 }
 
 #[test]
@@ -208,7 +210,7 @@ fn the_first_failed_sync_stops_the_log() {
         log.pump();
         assert_eq!((acknowledged.load(Ordering::SeqCst), fatal.load(Ordering::SeqCst)), (0, 1));
         assert!(log.close().is_err());
-        assert!(group.wait_durable(1, std::time::Duration::from_secs(60)).is_err());
+        assert!(group.wait_durable(1, std::time::Duration::from_mins(1)).is_err());
         drop((log, group));
         disk.power_cycle(Loss::All);
         let (log, recovery) = open(&disk, Driver::Inline).unwrap();
@@ -258,7 +260,7 @@ fn two_processes_cannot_share_a_directory() {
     let options = LogOptions { directory: directory.path().join("log"), ..options(&Arc::default()) };
     let (log, _) = evershard_storage::log::Log::open(options.clone(), disk.clone(), Driver::Inline).unwrap();
     let second = evershard_storage::log::Log::open(options.clone(), disk.clone(), Driver::Inline);
-    assert!(matches!(second, Err(LogError::Io { action: "lock", .. })));
+    assert_matches!(second, Err(LogError::Io { action: "lock", .. }));
     drop(log);
     assert!(evershard_storage::log::Log::open(options, disk, Driver::Inline).is_ok());
     assert!(Path::new(directory.path()).exists());

@@ -1,5 +1,7 @@
 //! Bits flip, files shrink and vanish: it is noticed, and only those it concerns are quarantined.
 
+use std::assert_matches;
+
 use crate::model::{
     DIRECTORY, Model, ModelGroup, contents, entry, floor, ok, open, open_with, options, segments,
 };
@@ -74,7 +76,7 @@ fn check(disk: &SimDisk, allowed: &[Model], context: &str) -> bool {
     });
     assert!(fits, "{context}: found {found:?}, quarantined {noticed:?}, damage {:?}", recovery.damage);
     for key in &noticed {
-        assert!(matches!(log.group(key.group, key.replica), Err(LogError::Quarantined { .. })), "{context}");
+        assert_matches!(log.group(key.group, key.replica), Err(LogError::Quarantined { .. }), "{context}");
     }
     drop(log);
     disk.kill_process();
@@ -340,7 +342,7 @@ fn a_damaged_entry_is_found_when_it_is_read() {
     assert_eq!(error.kind(), std::io::ErrorKind::InvalidData);
     assert!(error.to_string().contains("group 1 replica 10"), "{error}");
     // At once, and for good.
-    assert!(matches!(log.group(1, 10), Err(LogError::Quarantined { .. })));
+    assert_matches!(log.group(1, 10), Err(LogError::Quarantined { .. }));
     let damaged = log.damaged();
     assert_eq!(damaged.len(), 1);
     assert!(
@@ -445,7 +447,7 @@ fn a_damaged_entry_of_an_idle_group_pins_no_segment() {
     }
     assert!(is_flipped);
     assert_eq!(log.damaged().len(), 1, "copying it forward met the damage");
-    assert!(matches!(log.group(1, 10), Err(LogError::Quarantined { .. })));
+    assert_matches!(log.group(1, 10), Err(LogError::Quarantined { .. }));
     assert!(disk.contents(&path).is_none() && segments(&disk).len() < 8, "{:?}", segments(&disk));
     drop((log, idle, busy));
     disk.kill_process();
@@ -461,7 +463,7 @@ fn a_group_can_be_quarantined_by_name() {
     let (disk, _, _) = two_groups();
     let (log, _) = open(&disk, Driver::Inline).unwrap();
     log.quarantine(GroupKey { group: 1, replica: 10 }, "found elsewhere").unwrap();
-    assert!(matches!(log.group(1, 10), Err(LogError::Quarantined { .. })));
+    assert_matches!(log.group(1, 10), Err(LogError::Quarantined { .. }));
     drop(log);
     let (_, recovery) = open(&disk, Driver::Inline).unwrap();
     assert_eq!(recovery.quarantined[0].reason, "found elsewhere");
@@ -478,7 +480,7 @@ fn another_format_version_is_refused_not_repaired() {
         bytes[12..16].copy_from_slice(&hasher.finalize().to_le_bytes());
     });
     let error = open(&disk, Driver::Inline).unwrap_err();
-    assert!(matches!(error, LogError::UnsupportedVersion { found: 2, known: 1, .. }), "{error}");
+    assert_matches!(error, LogError::UnsupportedVersion { found: 2, known: 1, .. });
     assert!(error.to_string().contains(DIRECTORY), "{error}");
     assert!(disk.contents(Path::new(&path)).is_some());
 }

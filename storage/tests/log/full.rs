@@ -179,7 +179,7 @@ fn a_thread_that_waits_for_space_goes_on_by_itself_and_ends_when_it_is_told_to()
         }
         if is_freed {
             disk.set_full(false);
-            assert!(group.wait_durable(59, std::time::Duration::from_secs(60)).unwrap());
+            assert!(group.wait_durable(59, std::time::Duration::from_mins(1)).unwrap());
         }
         log.close().unwrap();
         let told = (acknowledged.load(Ordering::SeqCst), refused.load(Ordering::SeqCst));

@@ -1,5 +1,7 @@
 //! `Durability::Memory`: what survives the process, and what does not survive the operating system.
 
+use std::assert_matches;
+
 use crate::model::{contents, count, entry, ok, open_with, options, segments};
 use crate::script::{Run, steps};
 use bytes::Bytes;
@@ -68,7 +70,7 @@ fn after_a_restart_of_the_system_replicas_neither_vote_nor_serve() {
             assert!(recovery.damage.is_empty());
             assert_eq!((recovery.groups.len(), recovery.quarantined.len()), (0, 1));
             assert_eq!(recovery.quarantined[0].cause, QuarantineCause::OsRestart);
-            assert!(matches!(log.group(1, 10), Err(LogError::Quarantined { key: KEY, .. })));
+            assert_matches!(log.group(1, 10), Err(LogError::Quarantined { key: KEY, .. }));
         }
         // An operator with nothing better releases it: what the disk kept is there.
         let (log, _) = open_with(memory("b"), &disk, Driver::Inline).unwrap();

@@ -38,7 +38,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// Nothing that should happen takes this long, even on a busy machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const PATIENCE: Duration = Duration::from_mins(1);
 
 /// Asks again and again until the answer is `Ok`; fails the test with the last `Err` when patience is over.
 pub(crate) async fn eventually<T, F>(what: &str, mut ask: impl FnMut() -> F) -> T

@@ -24,7 +24,7 @@ pub(crate) fn in_step(workers: u32) -> JobOptions {
         workers,
         staleness: Some(0),
         dead_worker: Some(DeadWorkerPolicy::Wait),
-        lease: Duration::from_secs(60),
+        lease: Duration::from_mins(1),
         ..JobOptions::default()
     }
 }

@@ -81,6 +81,6 @@ mod tests {
         let ids = ids_in(&shard, 3);
         assert_eq!(ids.len(), ROWS);
         assert!(ids.iter().all(|id| key_of(3, *id) >= 1 << 63));
-        assert!(ids.windows(2).all(|pair| pair[0] < pair[1]), "none twice");
+        assert!(ids.array_windows().all(|[first, next]| first < next), "none twice");
     }
 }

@@ -200,7 +200,7 @@ mod tests {
         assert_eq!(samples.iter().map(|sample| sample.pushes).sum::<u64>(), 300_000);
         assert_eq!(samples.iter().map(|sample| sample.seconds).sum::<f64>(), 100_000.0);
         assert_eq!(samples.last().unwrap().longest_s, 100_000.0);
-        assert!(samples.windows(2).all(|pair| pair[0].at_s < pair[1].at_s));
+        assert!(samples.array_windows().all(|[first, next]| first.at_s < next.at_s));
     }
 
     #[test]

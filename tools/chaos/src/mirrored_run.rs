@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 /// A state has two parts, and ends in the middle of a row.
 const STATE_BYTES: usize = 280_000;
-const STORED_WITHIN: Duration = Duration::from_secs(300);
+const STORED_WITHIN: Duration = Duration::from_mins(5);
 
 /// Why a start has failed.
 #[derive(Debug, thiserror::Error)]

@@ -32,7 +32,7 @@ const MODULES: [(&str, &str); 4] = [
 const VARIABLE: &str = "EVERSHARD_TEST_RESUME";
 /// An invalid namespace, which stops releases that ignore [`VARIABLE`].
 const TRIPWIRE: &str = "this-Evershard-is-older-than-the-test!";
-const KILL_TIMEOUT: Duration = Duration::from_secs(60);
+const KILL_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Dropping it ends the command's processes, and restores and lists its files.
 #[derive(Debug)]

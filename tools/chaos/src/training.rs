@@ -240,7 +240,7 @@ mod tests {
     #[tokio::test]
     async fn what_a_run_started_ends_with_it() {
         let (training, _dir) = script("sleep 1000 & echo $!; wait");
-        let deadline = Instant::now() + Duration::from_secs(60);
+        let deadline = Instant::now() + Duration::from_mins(1);
         let run = training.start("").unwrap();
         let started = loop {
             assert!(Instant::now() < deadline, "the script said nothing");

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 const REPORT: [&str; 3] = ["report.txt", "report.json", "timeline.svg"];
 /// Longer than any machine needs.
-const PATIENCE: Duration = Duration::from_secs(60);
+const PATIENCE: Duration = Duration::from_mins(1);
 
 fn chaos(out: &Path, words: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_evershard-chaos"));

@@ -35,7 +35,7 @@ impl FromStr for Ticket {
 
     fn from_str(text: &str) -> Result<Self, Error> {
         let parse = || {
-            let (job, rest) = text.strip_suffix(LATE).unwrap_or(text).split_once(':')?;
+            let (job, rest) = text.trim_suffix(LATE).split_once(':')?;
             let (rank, epoch) = rest.split_once(':')?;
             let worker = WorkerIdentity {
                 job: job.parse().ok()?,

@@ -69,7 +69,7 @@ snapshots_total_ever 9";
                 assert_ne!(stream.read(&mut [0; 1024]).await.expect("a request"), 0);
                 stream.write_all(said.as_bytes()).await.expect("it listens");
             };
-            let (text, ()) = tokio::join!(read(&address, Duration::from_secs(60)), server);
+            let (text, ()) = tokio::join!(read(&address, Duration::from_mins(1)), server);
             assert_eq!(text.and_then(|text| counter(&text, "pushes")), expected);
         }
     }

@@ -8,7 +8,7 @@ use evershard_proto::namespace::Scope;
 use crate::Error;
 
 /// What is waited for at most: a moment much later than that cannot be told by every clock, and adding to one would panic.
-const TIME_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
+const TIME_MAX: Duration = Duration::from_hours(100 * 365 * 24);
 
 /// Settings of a [`crate::Client`].
 #[derive(Debug, Clone, PartialEq, Eq)]

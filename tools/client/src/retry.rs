@@ -158,6 +158,7 @@ impl Retries {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::cell::RefCell;
 
     use tonic::Status;
@@ -166,7 +167,7 @@ mod tests {
     use crate::error::detail_of;
 
     fn retries() -> Retries {
-        Retries::until(Instant::now() + Duration::from_secs(60))
+        Retries::until(Instant::now() + Duration::from_mins(1))
     }
 
     #[tokio::test]
@@ -180,7 +181,7 @@ mod tests {
         };
         for _ in 0..2 {
             let round = retries.round(["a", "b", "c"].map(String::from).into(), &ask).await;
-            assert!(matches!(round, Round::Failed), "{round:?}");
+            assert_matches!(round, Round::Failed);
         }
         assert_eq!(*asked.borrow(), ["a0", "c0", "b1", "a2", "c2", "b3"]);
         assert_eq!(retries.failures().len(), 3);
@@ -196,7 +197,7 @@ mod tests {
 
     #[test]
     fn the_reason_of_a_node_outlasts_a_failed_connection_to_the_next() {
-        let mut retries = Retries::until(Instant::now() + Duration::from_secs(3600));
+        let mut retries = Retries::until(Instant::now() + Duration::from_hours(1));
         for (address, message, retry_after_ms) in
             [("a", "node 3 is needed", 10), ("b", "tcp connect error", 0)]
         {

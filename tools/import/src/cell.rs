@@ -124,7 +124,7 @@ fn is_exact(text: &[u8], value: f64) -> bool {
 /// Whether the point or comma of a number could be a thousands separator.
 pub(crate) fn may_be_grouped(text: &[u8]) -> bool {
     let text = text.trim_ascii();
-    let text = text.strip_prefix(b"-").unwrap_or(text);
+    let text = text.trim_prefix(b"-");
     text.len() <= 7 && matches!(text, [b'1'..=b'9', .., b'.' | b',', _, b'0'..=b'9', _])
 }
 

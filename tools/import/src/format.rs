@@ -61,7 +61,7 @@ impl Format {
         if let Some((_, advice)) = FOREIGN.iter().find(|(magic, _)| head.starts_with(magic)) {
             return Ok(Format::Foreign(advice));
         }
-        let text = head.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&head).trim_ascii_start();
+        let text = head.trim_prefix(b"\xef\xbb\xbf").trim_ascii_start();
         Ok(match &head[..] {
             [0x93, b'N', b'U', b'M', b'P', b'Y', ..] => Format::Npy,
             [b'P', b'K', 3 | 5, 4 | 6, ..] => Format::Zip,

@@ -60,7 +60,7 @@ impl Part {
     /// What an export of this table calls `array`, or in Parquet `column`.
     pub(crate) fn exported(&self, array: &str, column: &str) -> Option<&Field> {
         let name = &self.vectors[0].name;
-        let array = format!("{}.{array}", name.strip_suffix(".vectors").unwrap_or(name));
+        let array = format!("{}.{array}", name.trim_suffix(".vectors"));
 
         self.others
             .iter()

@@ -73,8 +73,7 @@ impl Column {
         let (mut key, mut values) = (Vec::new(), Vec::with_capacity(4 * self.dim as usize));
         input.take(KEY_BYTES_MAX).read_until(b' ', &mut key)?;
         // The original tool ends a row with a line feed, and gensim does not.
-        let key =
-            key.strip_prefix(b"\n").unwrap_or(&key).strip_suffix(b" ").ok_or_else(|| mismatch("fewer"))?;
+        let key = key.trim_prefix(b"\n").strip_suffix(b" ").ok_or_else(|| mismatch("fewer"))?;
         // After a key with a space, the next key starts with the end of the values.
         if key.contains(&0) || (self.is_key && std::str::from_utf8(key).is_err()) {
             return Err(io::Error::other(format!(

@@ -89,7 +89,11 @@ mod tests {
     fn cosine_goes_from_one_to_its_floor() {
         let schedule = Schedule { warmup_steps: 0, decay: Decay::Cosine { steps: 100, floor: 0.5 } };
         assert_eq!(rates(schedule, &[0, 50, 100, 101, u64::MAX]), [0.5, 0.375, 0.25, 0.25, 0.25]);
-        assert!(rates(schedule, &(0..=100).collect::<Vec<_>>()).windows(2).all(|pair| pair[1] <= pair[0]));
+        assert!(
+            rates(schedule, &(0..=100).collect::<Vec<_>>())
+                .array_windows()
+                .all(|[first, next]| next <= first)
+        );
     }
 
     #[test]

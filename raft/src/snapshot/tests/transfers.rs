@@ -2,6 +2,7 @@
 //!
 //! Not here: the wire and the two ends (`super`).
 
+use std::assert_matches;
 use std::collections::HashSet;
 
 use evershard_storage::disk::FreeSpace;
@@ -39,7 +40,7 @@ async fn a_transfer_that_breaks_at_any_frame_is_gone_on_with() {
                 let mut scene = Scene::new();
                 *scene.wire.fault.lock() = Some((at, fault));
                 let broken = scene.send().await.expect_err("it breaks");
-                assert!(matches!(broken, SendError::Transport(_)), "{case}: {broken}");
+                assert_matches!(broken, SendError::Transport(_), "{case}: {broken}");
                 let there = worth_keeping(&scene.wire.incoming);
                 if at == frames - 1 && fault == Fault::AnswerLost {
                     scene.assert_installed(&case);
@@ -254,7 +255,7 @@ async fn what_is_given_up_leaves_no_files() {
         .and_then(|file| file.set_len(10))
         .expect("cut short");
     let error = scene.send().await.expect_err("a file is short");
-    assert!(matches!(error, SendError::Read { .. }), "{error}");
+    assert_matches!(error, SendError::Read { .. });
     assert!(!scene.wire.incoming.exists(), "{:?}", contents(&scene.wire.incoming));
     drop(linked);
 
@@ -367,7 +368,7 @@ async fn a_snapshot_whose_log_is_gone_is_not_sent_to_its_end() {
     scene.source.log.purge_through(purged, Box::new(|result| result.expect("purged")));
     while scene.log.pump() {}
     let error = scene.send().await.expect_err("its mark is entry 90");
-    assert!(matches!(error, SendError::Overtaken), "{error}");
+    assert_matches!(error, SendError::Overtaken);
     assert_eq!(scene.figures().bytes_sent, 0);
     scene.machine.index.store(120, Ordering::Relaxed);
     scene.send().await.expect("sent");
@@ -391,7 +392,7 @@ fn what_one_replica_is_yet_to_be_sent_is_not_free_for_another() {
     let (first, second) = (receiver("1-11"), receiver("2-12"));
     first.begin(begin(1)).expect("there is room for one");
     let refused = second.begin(begin(2)).expect_err("there is none for both");
-    assert!(matches!(refused, ReceiveError::Snapshot(SnapshotError::NoSpace { .. })), "{refused}");
+    assert_matches!(refused, ReceiveError::Snapshot(SnapshotError::NoSpace { .. }));
     first.begin(begin(3)).expect("a replica does not stand in its own way");
     first.abort(3);
     second.begin(begin(4)).expect("the first was given up");
@@ -419,7 +420,7 @@ fn nothing_is_received_where_an_earlier_snapshot_is_yet_to_be_removed() {
     first.begin(begin(1)).expect("begun");
     drop(first.finish(&Finish { transfer: 1, vote: vote(SENDER), crc32s: Vec::new() }).expect("whole"));
     let second = open();
-    assert!(matches!(second.begin(begin(2)), Err(ReceiveError::Installing)));
+    assert_matches!(second.begin(begin(2)), Err(ReceiveError::Installing));
     Later::catch_up(&later.long);
     second.begin(begin(3)).expect("they are gone");
     assert!(incoming.exists());

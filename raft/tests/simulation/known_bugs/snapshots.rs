@@ -2,6 +2,7 @@
 //!
 //! In all of these a leader is cut off, takes in what nobody else will ever have, and comes back when the log that it lacks is gone.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 
 use evershard_raft::{ProposeError, Runtime};
@@ -130,7 +131,7 @@ fn proposals_that_a_snapshot_replaces_have_an_unknown_outcome() {
         quiet(world).await;
         for answer in answers {
             let outcome = answer.expect("it was queued").await;
-            assert!(matches!(outcome, Err(ProposeError::OutcomeUnknown { .. })), "{outcome:?}");
+            assert_matches!(outcome, Err(ProposeError::OutcomeUnknown { .. }));
         }
         assert_eq!(group.halted(), None);
         is_logged && live(world, old).machine.installs() > 0

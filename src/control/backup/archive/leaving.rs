@@ -31,7 +31,7 @@ use super::{Archive, GROUPS_AT_ONCE};
 use crate::backup::lineage::split_of;
 
 /// Longer than a request to a target is tried again.
-const WAITED_FOR: Duration = Duration::from_secs(120);
+const WAITED_FOR: Duration = Duration::from_mins(2);
 /// Whoever archives a group tells the others within a second or two. After this the target is asked.
 const ASKED_AFTER: Duration = Duration::from_secs(5);
 /// Told in the place of the last entry that is archived, of a group that was never cut: more than any log has, so that nobody waits.

@@ -11,10 +11,10 @@ use evershard_proto::namespace::Scope;
 use parking_lot::Mutex;
 
 /// A namespace that makes no checkpoint for this long starts a new chain.
-const KEPT_FOR: Duration = Duration::from_secs(48 * 3600);
+const KEPT_FOR: Duration = Duration::from_hours(48);
 
 /// How long a namespace whose chain is unknown is assumed to have one.
-const UNKNOWN_FOR: Duration = Duration::from_secs(3600);
+const UNKNOWN_FOR: Duration = Duration::from_hours(1);
 
 #[derive(Default)]
 pub(super) struct Chains {

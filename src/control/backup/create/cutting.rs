@@ -41,7 +41,7 @@ use crate::backup::lineage::{chain_of, horizon, is_splitting, split_of};
 use crate::job::{Held, Holds, MirrorFinder, places};
 
 /// For workers to end their step, when nobody says.
-const HOLD_WITHIN: Duration = Duration::from_secs(60);
+const HOLD_WITHIN: Duration = Duration::from_mins(1);
 /// For the shards to commit their cuts, while workers are held; and then for the replicas that write to apply them.
 const CUT_WITHIN: Duration = Duration::from_secs(10);
 /// For this node to lead the meta group again. When another keeps it, that one is to be asked, and whoever waits here is to know.

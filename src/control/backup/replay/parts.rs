@@ -26,7 +26,7 @@ const ROUNDS: u32 = 20;
 /// Between two rounds.
 const PAUSE: Duration = Duration::from_millis(500);
 /// A node that reads and applies says so all the time; its last flush and the part's files take longer.
-const SILENT_MAX: Duration = Duration::from_secs(300);
+const SILENT_MAX: Duration = Duration::from_mins(5);
 
 /// What is still to be done, and what came of the rest.
 struct Work {

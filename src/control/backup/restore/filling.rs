@@ -32,7 +32,7 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 /// Between two tries.
 const PAUSE: Duration = Duration::from_millis(200);
 /// A group of which nothing is heard for so long is given up.
-const SILENT_MAX: Duration = Duration::from_secs(60);
+const SILENT_MAX: Duration = Duration::from_mins(1);
 
 /// Where the events go.
 pub(crate) type RestoreEvents = mpsc::Sender<Result<RestoreCheckpointEvent, tonic::Status>>;

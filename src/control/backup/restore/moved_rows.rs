@@ -28,7 +28,7 @@ const IN_FLIGHT: usize = 8;
 /// Rows that wait for their entries to be full, over all shards: above it the fullest goes as it is.
 const WAITING_BYTES_MAX: usize = 16 << 20;
 /// For an entry to be applied: a shard may be without a leader, or without room.
-const APPLIED_WITHIN: Duration = Duration::from_secs(60);
+const APPLIED_WITHIN: Duration = Duration::from_mins(1);
 /// Of a row in an entry, before its floats.
 const ROW_HEAD_BYTES: usize = 16;
 

@@ -18,7 +18,7 @@ use evershard_proto::v1::{ErrorKind, GroupPlacement, MetaJob, TableAge, TableAge
 use futures_util::future::try_join_all;
 
 /// For groups to be created, and to have leaders.
-pub(super) const MADE_WITHIN: Duration = Duration::from_secs(60);
+pub(super) const MADE_WITHIN: Duration = Duration::from_mins(1);
 /// Between two proposals to a frozen group.
 const THAW_POLL: Duration = Duration::from_millis(50);
 

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use crate::backup::target::stalled;
 
 /// Another writer postpones the deletion of files. That is a problem only if no prune finishes for this long.
-const POSTPONED_FOR_MAX: Duration = Duration::from_secs(30 * 60);
+const POSTPONED_FOR_MAX: Duration = Duration::from_mins(30);
 
 /// By the job's number.
 #[derive(Debug, Default)]

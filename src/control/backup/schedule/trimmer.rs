@@ -30,7 +30,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Listing a large archive is slow, so each pass is followed by a rest of this many times its duration.
 const REST_FACTOR: u32 = 10;
 /// An operator may have fixed what was reported.
-const RECHECK_AFTER: Duration = Duration::from_secs(60);
+const RECHECK_AFTER: Duration = Duration::from_mins(1);
 /// Unneeded log is reported above this, if it also exceeds a checkpoint.
 const EXCESS_BYTES_MIN: u64 = 16 << 20;
 

@@ -12,7 +12,7 @@ use evershard_proto::v1::{
 
 use super::*;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const PATIENCE: Duration = Duration::from_mins(1);
 
 /// Holds job 1.
 pub(super) fn begin(holds: &Holds) -> Option<Held> {

@@ -132,11 +132,11 @@ proptest! {
                 replica[0].apply_time += time;
                 !settle(&NODE, &mut replica).is_empty()
             }));
-            prop_assert!(steps.len() >= 3 && steps.windows(2).all(|pair| pair[1] - pair[0] == 100), "{steps:?}");
+            prop_assert!(steps.len() >= 3 && steps.array_windows().all(|[first, next]| next - first == 100), "{steps:?}");
             all.extend(steps);
         }
         all.sort_unstable();
-        prop_assert!(all.windows(2).all(|pair| pair[1] - pair[0] >= 100 / voters - 1), "{all:?}");
+        prop_assert!(all.array_windows().all(|[first, next]| next - first >= 100 / voters - 1), "{all:?}");
     }
 }
 

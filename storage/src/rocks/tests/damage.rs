@@ -1,5 +1,6 @@
 //! Folders of others, damaged ones, and what crashes leave.
 
+use std::assert_matches;
 use std::fs;
 #[cfg(target_os = "linux")]
 use std::os::fd::AsRawFd;
@@ -29,10 +30,7 @@ fn only_the_identity_written_in_it_opens_a_store() {
             other => panic!("{other:?}"),
         }
     }
-    assert!(matches!(
-        ReplicaStore::create(&directory, &identity(1), &shared),
-        Err(StoreError::Exists { .. })
-    ));
+    assert_matches!(ReplicaStore::create(&directory, &identity(1), &shared), Err(StoreError::Exists { .. }));
 }
 
 #[test]
@@ -40,11 +38,11 @@ fn a_folder_without_a_replica_is_told_from_one_that_lost_its_record() {
     let (folder, shared) = (TempDir::new().unwrap(), shared());
     let directory = folder.path().join("s");
     let open = || ReplicaStore::open(&directory, &identity(1), &shared);
-    assert!(matches!(open(), Err(StoreError::Absent { .. })));
+    assert_matches!(open(), Err(StoreError::Absent { .. }));
     fs::create_dir(&directory).unwrap();
-    assert!(matches!(open(), Err(StoreError::Absent { .. })));
+    assert_matches!(open(), Err(StoreError::Absent { .. }));
     fs::write(directory.join("meta.tmp"), "half").unwrap();
-    assert!(matches!(open(), Err(StoreError::Absent { .. })));
+    assert_matches!(open(), Err(StoreError::Absent { .. }));
     let store = ReplicaStore::create(&directory, &identity(1), &shared).unwrap();
     flush(&store, 1, &[(1, 1, 1.0)]);
     drop(store);
@@ -59,7 +57,7 @@ fn a_folder_without_a_replica_is_told_from_one_that_lost_its_record() {
     fs::rename(folder.path().join("kept"), directory.join("meta")).unwrap();
     drop(open().unwrap());
     fs::remove_dir_all(directory.join("rocks-0000000000000001")).unwrap();
-    assert!(matches!(open(), Err(StoreError::Corrupt { .. })), "rows that were flushed are not made up");
+    assert_matches!(open(), Err(StoreError::Corrupt { .. }), "rows that were flushed are not made up");
 }
 
 #[test]
@@ -102,7 +100,7 @@ fn a_flipped_byte_in_a_row_is_corrupt_not_another_row() {
     // A cache of its own: the shared one still has the block as it was.
     let (store, _) = ReplicaStore::open(&directory, &identity(1), &self::shared()).unwrap();
     let error = store.scan_rows(|| (), |_, _, _, _| ControlFlow::Continue(())).unwrap_err();
-    assert!(matches!(&error, StoreError::Corrupt { path, .. } if *path == rocks), "{error}");
+    assert_matches!(&error, StoreError::Corrupt { path, .. } if *path == rocks);
     assert!(error.to_string().contains(&file), "it names the file: {error}");
 }
 

@@ -1,5 +1,6 @@
 //! Failures of RocksDB and of a full disk, and going on after them.
 
+use std::assert_matches;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -18,7 +19,7 @@ fn after_a_failure_of_rocksdb_the_next_run_opens_it_anew() {
     let store = ReplicaStore::create(&folder.path().join("s"), &identity(1), &shared).unwrap();
     flush(&store, 1, &[(1, 1, 1.0)]);
     let failed = store.ingest(&mut store.changes().unwrap(), &[folder.path().join("not there")]);
-    assert!(matches!(failed, Err(StoreError::Rocks { .. })), "{failed:?}");
+    assert_matches!(failed, Err(StoreError::Rocks { .. }));
     assert_eq!(rows(&store), [row(1, 1, 1, 1.0)], "reading goes on");
     // Not while somebody reads, for however long: other replicas are to be flushed too. Who reads may read again meanwhile.
     let refused_while_read = || {
@@ -154,7 +155,7 @@ fn a_full_disk_is_told_and_flushes_go_on_when_there_is_space() {
         reached += 1;
     }
     assert!(full > 3 && reached > 44, "{full} {reached}");
-    let deadline = Instant::now() + Duration::from_secs(60);
+    let deadline = Instant::now() + Duration::from_mins(1);
     while store.metrics().level_0_files > u64::from(shared.options().level_0_files) {
         assert!(Instant::now() < deadline, "compaction did not resume: {:?}", store.metrics());
         thread::sleep(Duration::from_millis(20));

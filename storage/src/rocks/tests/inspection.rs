@@ -1,5 +1,6 @@
 //! Who only looks at a store sees what is in it, finds what is damaged, and leaves every file as it is.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
@@ -58,7 +59,7 @@ fn who_looks_sees_all_rows_and_changes_nothing() {
 fn a_store_that_was_never_flushed_has_no_rows() {
     let (folder, shared) = (TempDir::new().unwrap(), shared());
     let directory = folder.path().join("s");
-    assert!(matches!(StoreInspection::open(&directory), Err(StoreError::Absent { .. })));
+    assert_matches!(StoreInspection::open(&directory), Err(StoreError::Absent { .. }));
     drop(ReplicaStore::create(&directory, &identity(1), &shared).unwrap());
     assert!(seen(&StoreInspection::open(&directory).unwrap()).unwrap().is_empty());
     // A crash between the record and RocksDB.
@@ -84,5 +85,5 @@ fn a_flipped_bit_in_a_row_is_found() {
     bytes[at] ^= 1;
     fs::write(path, bytes).unwrap();
     let found = StoreInspection::open(&directory).and_then(|inspection| seen(&inspection));
-    assert!(matches!(found, Err(StoreError::Corrupt { .. })), "{found:?}");
+    assert_matches!(found, Err(StoreError::Corrupt { .. }));
 }

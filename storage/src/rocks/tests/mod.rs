@@ -8,6 +8,7 @@ mod located;
 mod operations;
 mod snapshots;
 
+use std::assert_matches;
 use std::fs;
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -290,10 +291,10 @@ fn rows_out_of_order_and_positions_going_back_are_refused() {
     let mut run = store.begin_run().unwrap();
     run.put(1, 5, header(1), &[]).unwrap();
     for (table, key) in [(1, 5), (1, 4), (0, 9)] {
-        assert!(matches!(run.put(table, key, header(1), &[]), Err(StoreError::Refused { .. })));
+        assert_matches!(run.put(table, key, header(1), &[]), Err(StoreError::Refused { .. }));
     }
     run.put(2, 0, header(1), &[]).unwrap();
-    assert!(matches!(store.commit(run, 1, state(8)), Err(StoreError::Refused { .. })));
+    assert_matches!(store.commit(run, 1, state(8)), Err(StoreError::Refused { .. }));
     assert_eq!((store.state(), rows(&store)), (state(9), vec![row(1, 1, 9, 1.0)]));
 }
 

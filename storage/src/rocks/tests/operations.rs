@@ -25,7 +25,7 @@ fn ends(what: &str, work: impl FnOnce() + Send + 'static) {
         work();
         done.send(())
     });
-    assert!(ended.recv_timeout(Duration::from_secs(60)).is_ok(), "{what} waits for a compaction");
+    assert!(ended.recv_timeout(Duration::from_mins(1)).is_ok(), "{what} waits for a compaction");
 }
 
 #[test]

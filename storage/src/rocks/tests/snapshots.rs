@@ -1,5 +1,6 @@
 //! Links and installs.
 
+use std::assert_matches;
 use std::fs;
 
 use tempfile::TempDir;
@@ -13,8 +14,9 @@ fn links_are_a_consistent_copy_and_removing_them_touches_nothing() {
     flush(&store, 1, &[(1, 1, 1.0)]);
     let links = folder.path().join("links");
     assert_eq!(store.link_to(&links).unwrap(), state(1));
-    assert!(
-        matches!(store.link_to(&links), Err(StoreError::Io { .. })),
+    assert_matches!(
+        store.link_to(&links),
+        Err(StoreError::Io { .. }),
         "a folder that is there is left alone"
     );
     flush(&store, 2, &[(1, 1, 2.0)]);
@@ -43,7 +45,7 @@ fn an_install_replaces_everything_and_keeps_our_identity() {
         let mut stale = receiver.begin_run().unwrap();
         stale.put(1, 8, header(1), &[]).unwrap();
         assert_eq!(*receiver.install(&links).unwrap().state(), state(20 + round));
-        assert!(matches!(receiver.commit(stale, 1, state(90)), Err(StoreError::Superseded)));
+        assert_matches!(receiver.commit(stale, 1, state(90)), Err(StoreError::Superseded));
         let expected = [row(1, 1, 20, 1.0), row(1, 2, 20, 2.0), row(1, 3, 20 + round, round as f32)];
         assert_eq!(rows(&receiver), expected);
         assert_eq!(receiver.identity(), identity(2));
@@ -111,7 +113,7 @@ fn snapshots_of_others_or_of_the_past_or_damaged_are_refused_and_nothing_changes
     let sender = ReplicaStore::create(&path("sender"), &identity(1), &shared).unwrap();
     flush(&sender, 4, &[(1, 1, 1.0)]);
     sender.link_to(&path("past")).unwrap();
-    assert!(matches!(ours.install(&path("past")), Err(StoreError::Refused { .. })));
+    assert_matches!(ours.install(&path("past")), Err(StoreError::Refused { .. }));
 
     flush(&sender, 6, &[(1, 1, 1.0)]);
     for damage in ["CURRENT", "MANIFEST", ".sst"] {
@@ -120,9 +122,9 @@ fn snapshots_of_others_or_of_the_past_or_damaged_are_refused_and_nothing_changes
         let victim = names(&links.join("rocks")).into_iter().find(|name| name.contains(damage)).unwrap();
         fs::remove_file(links.join("rocks").join(victim)).unwrap();
         let error = ours.install(&links).unwrap_err();
-        assert!(matches!(error, StoreError::Corrupt { .. } | StoreError::Rocks { .. }), "{damage}: {error}");
+        assert_matches!(error, StoreError::Corrupt { .. } | StoreError::Rocks { .. }, "{damage}: {error}");
     }
-    assert!(matches!(ours.install(&path("nowhere")), Err(StoreError::Corrupt { .. })));
+    assert_matches!(ours.install(&path("nowhere")), Err(StoreError::Corrupt { .. }));
 
     assert_eq!((ours.state(), rows(&ours)), (state(5), vec![row(1, 7, 5, 7.0)]));
     assert_eq!(names(ours.directory()), ["meta", "rocks-0000000000000001", "runs"]);

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 const SCALE: u32 = 1000;
 /// The clock's first reading. It leaves room for code that subtracts from the current time.
-const FIRST: Duration = Duration::from_secs(86_400);
+const FIRST: Duration = Duration::from_hours(24);
 
 thread_local! {
     static STARTED_AT: Cell<Option<tokio::time::Instant>> = const { Cell::new(None) };

@@ -19,7 +19,7 @@ use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
 /// A run that takes this much simulated time waits for something that will not happen.
-const RUN_MAX: Duration = Duration::from_secs(10 * 3600);
+const RUN_MAX: Duration = Duration::from_hours(10);
 
 /// Which task was polled when. Two runs with equal traces made the same scheduling decisions.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -11,7 +11,7 @@ use super::{Checks, Promise};
 use crate::workload::Ledger;
 
 /// A replica that was just started gives no digest yet.
-const DIGESTS_WITHIN: Duration = Duration::from_secs(60);
+const DIGESTS_WITHIN: Duration = Duration::from_mins(1);
 const PAUSE: Duration = Duration::from_millis(250);
 
 /// Every row is exactly what was acknowledged. To be asked when nobody pushes any more.

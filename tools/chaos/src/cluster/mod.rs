@@ -39,7 +39,7 @@ pub(crate) use look::Look;
 use look::Observer;
 use own::OwnServers;
 
-const READY_WITHIN: Duration = Duration::from_secs(120);
+const READY_WITHIN: Duration = Duration::from_mins(2);
 /// How long a process may take to be gone after a kill -9, with much memory.
 const GONE_WITHIN: Duration = Duration::from_secs(20);
 /// A server that has not told its metrics by then is down, frozen or busy.

@@ -33,7 +33,7 @@ async fn scripted(script: &str) -> (Cluster, TempDir) {
 }
 
 async fn await_that(is_so: impl Fn() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(60);
+    let deadline = Instant::now() + Duration::from_mins(1);
     while !is_so() {
         assert!(Instant::now() < deadline, "it never was");
         sleep(Duration::from_millis(5)).await;

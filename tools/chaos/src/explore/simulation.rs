@@ -28,8 +28,8 @@ const ORDER: &str = "order.json";
 /// The simulator's name for its directory. Paths are sent in requests, so their length must not vary.
 const DIRECTORY: &str = "/proc/self/cwd";
 /// In real time.
-const TIME_LIMIT: Duration = Duration::from_secs(600);
-const WHOLE_JOB_TIME_LIMIT: Duration = Duration::from_secs(3600);
+const TIME_LIMIT: Duration = Duration::from_mins(10);
+const WHOLE_JOB_TIME_LIMIT: Duration = Duration::from_hours(1);
 /// jemalloc's own threads and timers would run outside the simulation. Huge pages save page faults.
 const ALLOCATOR_OPTIONS: &str =
     "background_thread:false,narenas:1,dirty_decay_ms:-1,muzzy_decay_ms:-1,thp:always";

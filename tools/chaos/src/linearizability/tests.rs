@@ -1,5 +1,6 @@
 //! Histories that are known to be linearizable or not, and many that are made up.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use proptest::prelude::*;
@@ -134,15 +135,15 @@ fn what_is_too_much_to_search_is_unknown_and_later_pieces_are_judged_all_the_sam
         other => panic!("{other:?}"),
     }
     assert_eq!(register.check(&[read(1, 17, 200, 201)]), Ok(()));
-    assert!(matches!(register.check(&[read(1, 18, 300, 301)]), Err(Flaw::Broken(_))));
+    assert_matches!(register.check(&[read(1, 18, 300, 301)]), Err(Flaw::Broken(_)));
 }
 
 #[test]
 fn a_row_with_an_unknown_piece_is_unknown_unless_another_is_broken() {
     let at_once = Vec::from_iter((1..=200).map(|value| assign(value, value, 0, 100)));
     let then = |value| judge(&[&at_once[..], &[read(1, value, 200, 201)]].concat());
-    assert!(matches!(then(17), Err(Flaw::Unknown(_))));
-    assert!(matches!(then(0), Err(Flaw::Broken(_))));
+    assert_matches!(then(17), Err(Flaw::Unknown(_)));
+    assert_matches!(then(0), Err(Flaw::Broken(_)));
 }
 
 #[test]

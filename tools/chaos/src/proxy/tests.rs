@@ -179,7 +179,7 @@ async fn a_delay_is_one_way_and_over_with_the_fault() {
     assert!(since.elapsed() >= delay);
     assert_eq!(echo.hear().await, b"late");
 
-    let hour = Duration::from_secs(3600);
+    let hour = Duration::from_hours(1);
     echo.network.set(&[THERE], Conditions { delay: hour, ..Conditions::default() });
     say(&mut stream, b"tomorrow").await;
     echo.hears_nothing().await;

@@ -26,7 +26,7 @@ pub(crate) use ledger::Ledger;
 use trainer::Trainer;
 
 /// With everything mended no push takes as long.
-const PATIENCE: Duration = Duration::from_secs(120);
+const PATIENCE: Duration = Duration::from_mins(2);
 
 /// What clients saw since they were last asked.
 #[derive(Debug, Clone, Copy, Default)]

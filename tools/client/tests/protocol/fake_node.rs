@@ -223,7 +223,7 @@ pub(crate) async fn table(nodes: &[&FakeNode], leader: u64, dim: u32, options: C
 /// One node, one table of dim 1, patient options.
 pub(crate) async fn one_node() -> (FakeNode, Table) {
     let node = FakeNode::start().await;
-    let options = ClientOptions { attempt_timeout: Duration::from_secs(60), ..ClientOptions::default() };
+    let options = ClientOptions { attempt_timeout: Duration::from_mins(1), ..ClientOptions::default() };
     let table = table(&[&node], 1, 1, options).await;
     (node, table)
 }

@@ -2,6 +2,7 @@
 //!
 //! Pauses are looked at from below only: a slow machine makes them longer, and none shorter.
 
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use evershard::{Client, ClientOptions, Error, ErrorKind, PushReceipt, definition};
@@ -117,7 +118,7 @@ async fn a_pull_that_is_tried_again_ends_when_the_client_is_closed() {
     table.client().close().await;
     // Its deadline is in half a minute.
     let ended = timeout(Duration::from_secs(10), pull).await.expect("a hang").unwrap();
-    assert!(matches!(ended, Err(Error::Closed)), "{ended:?}");
+    assert_matches!(ended, Err(Error::Closed));
 }
 
 #[tokio::test]

@@ -1,5 +1,6 @@
 //! What a push that failed in part can still become: a retry sends the rest, and is acknowledged only when all is applied.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use evershard::{ClientOptions, Error, ErrorKind, PartialPush, PushHandle, PushOptions, PushPart, Table};
@@ -13,7 +14,7 @@ const WIDE: u32 = 16 * 1024;
 fn short() -> ClientOptions {
     ClientOptions {
         deadline: Duration::from_millis(600),
-        attempt_timeout: Duration::from_secs(60),
+        attempt_timeout: Duration::from_mins(1),
         ..ClientOptions::default()
     }
 }
@@ -125,7 +126,7 @@ async fn a_push_of_which_nothing_was_sent_is_unavailable() {
     let _first = begin(&table, 0..1).await;
     let _c1 = node.content(1).await;
     let error = begin(&table, 1..2).await.wait().await.unwrap_err();
-    assert!(matches!(error, Error::Unavailable { .. }), "{error}");
+    assert_matches!(error, Error::Unavailable { .. });
 }
 
 #[tokio::test]
@@ -162,10 +163,8 @@ async fn what_was_sent_without_an_answer_before_a_restore_is_unknown() {
     assert!(error.retry().is_none(), "nobody can tell any more");
     for handle in [turned_away, never_sent] {
         let error = handle.wait().await.unwrap_err();
-        assert!(
-            matches!(&error, Error::Refused(refusal) if refusal.kind == ErrorKind::SessionExpired),
-            "{error}"
-        );
+        assert_matches!(&error, Error::Refused(refusal) if refusal.kind == ErrorKind::SessionExpired,
+            "{error}");
     }
     node.silence().await;
 }

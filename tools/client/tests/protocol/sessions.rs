@@ -1,5 +1,6 @@
 //! Sessions are renewed in time, as long as they are used, and no longer; one that has ended is replaced where nobody can tell.
 
+use std::assert_matches;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ async fn a_session_is_renewed_at_a_third_of_its_lease_until_it_is_given_up() {
     let one = begin(&table, 1).await;
     let first = node.content(1).await;
     let error = one.wait().await.unwrap_err();
-    assert!(matches!(error, Error::PartialPush(_)), "{error}");
+    assert_matches!(error, Error::PartialPush(_));
     let renewed = std::mem::take(&mut *node.state.renewed.lock());
     assert!(renewed.len() >= 3 && renewed.iter().all(|s| *s == first.session), "{renewed:?}");
 
@@ -92,8 +93,6 @@ async fn what_may_have_been_applied_before_its_session_ended_is_unknown() {
     c2.fail(ErrorKind::SessionExpired);
     node.content(1).await.fail(ErrorKind::SessionExpired);
     let error = two.wait().await.unwrap_err();
-    assert!(
-        matches!(&error, Error::Refused(refusal) if refusal.kind == ErrorKind::SessionExpired),
-        "{error}"
-    );
+    assert_matches!(&error, Error::Refused(refusal) if refusal.kind == ErrorKind::SessionExpired,
+        "{error}");
 }

@@ -1,5 +1,6 @@
 //! Pushes and scans across a split.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -218,7 +219,7 @@ async fn parked_and_unsent_pushes_are_applied_once_by_their_retry() {
     let [applied, parked, unsent] = handles;
     let (c1, _c2) = (node.content(1).await, node.content(2).await);
     let (applied, parked) = (partial(applied).await, partial(parked).await);
-    assert!(matches!(unsent.wait().await, Err(Error::Unavailable { .. })));
+    assert_matches!(unsent.wait().await, Err(Error::Unavailable { .. }));
     split(&node, GROUP, LOW);
     set_outcome(&node, Some(1), &[]);
     c1.fail(ErrorKind::Unavailable);

@@ -1,5 +1,6 @@
 //! Finding a table at a node that has not heard of it.
 
+use std::assert_matches;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -80,7 +81,7 @@ async fn that_there_is_no_table_only_a_leader_says() {
     let options = ClientOptions { deadline: Duration::from_secs(2), ..ClientOptions::default() };
     let client = Client::connect(&nodes[0].address, options).await.unwrap();
     let error = client.table("later").await.unwrap_err();
-    assert!(matches!(error, Error::Unavailable { .. }), "{error}");
+    assert_matches!(error, Error::Unavailable { .. });
     nodes[1].state.knows_no_leader.store(false, Ordering::SeqCst);
     assert_eq!(client.table("later").await.unwrap_err().kind(), ErrorKind::UnknownTable);
 }

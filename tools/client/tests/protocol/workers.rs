@@ -1,5 +1,6 @@
 //! What becomes of a worker whose call was given up half-way: nothing of it is forgotten, and nothing comes in its place.
 
+use std::assert_matches;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -91,7 +92,7 @@ async fn a_push_that_was_never_sent_does_not_read_as_a_tick_without_an_answer() 
     let mut node = FakeNode::start().await;
     let options = ClientOptions {
         deadline: Duration::from_millis(600),
-        attempt_timeout: Duration::from_secs(60),
+        attempt_timeout: Duration::from_mins(1),
         pushes_in_flight: 1,
         ..ClientOptions::default()
     };
@@ -117,7 +118,7 @@ async fn who_waits_no_more_has_come_to_where_it_would_wait() {
     let mut worker = worker_of(&table).await;
     node.state.jobs.waits.store(true, Ordering::SeqCst);
     worker.waits_no_more().store(true, Ordering::SeqCst);
-    assert!(matches!(worker.tick(b"one").await, Err(Error::Closed)));
+    assert_matches!(worker.tick(b"one").await, Err(Error::Closed));
     assert_eq!(came_to(&node), [tick(1, 0, "one")]);
 }
 

@@ -193,6 +193,8 @@ impl Goal for Replicated {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use evershard_proto::v1::{NodeDescription, NodeExit, ReplicaDescription, Routing};
 
     use super::*;
@@ -267,7 +269,7 @@ mod tests {
             assert_eq!(shown(&goal, &placed(&[1, 2, 3])), "the move was cancelled or aborted");
         }
         let other_source = Moved { shard: 0, from: Some(1), to: 4 }.progress(&placed(&[1, 2, 4]));
-        assert!(matches!(other_source, Progress::Stuck(_)));
+        assert_matches!(other_source, Progress::Stuck(_));
     }
 
     #[test]

@@ -267,6 +267,8 @@ fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use evershard_formats::{bytes_or_damaged, frugal};
     use proptest::prelude::*;
     use tempfile::TempDir;
@@ -370,7 +372,7 @@ timeout = 5
         file.write().unwrap();
         assert_eq!(ConfigFile::read(variable, false).unwrap().contexts().len(), 1);
         let nowhere = ConfigFile::read(|_| None, false).unwrap();
-        assert!(matches!(nowhere.write(), Err(ConfigError::NoHome)));
+        assert_matches!(nowhere.write(), Err(ConfigError::NoHome));
     }
 
     #[test]

@@ -74,9 +74,7 @@ impl Preamble {
             }
             match options.header.or_else(|| is_header(&cells, below)) {
                 Some(true) => {
-                    let name = |cell: &&[u8]| {
-                        String::from_utf8_lossy(cell.strip_prefix(b"# ").unwrap_or(cell)).into_owned()
-                    };
+                    let name = |cell: &&[u8]| String::from_utf8_lossy(cell.trim_prefix(b"# ")).into_owned();
                     preamble.names = Some(cells.iter().map(name).collect());
                     preamble.records += 1;
                 }

@@ -17,9 +17,9 @@ use crate::explore::placement::is_settled;
 use crate::explore::turn::Turn;
 
 /// A replica of a replaced group waits this long for the end of the group's archive.
-const ARCHIVE_WAIT: Duration = Duration::from_secs(120);
+const ARCHIVE_WAIT: Duration = Duration::from_mins(2);
 /// `health` reports a refused server for this long.
-const COPY_REPORTED_FOR: Duration = Duration::from_secs(60);
+const COPY_REPORTED_FOR: Duration = Duration::from_mins(1);
 
 /// All servers are ready, no placement work is left, all replicas are current and vote, and `evershardctl health` agrees.
 pub(crate) async fn health(turn: &Turn<'_>) -> Outcome<bool> {

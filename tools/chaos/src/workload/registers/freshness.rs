@@ -18,7 +18,7 @@ pub(super) const BOUND: Duration = Duration::from_millis(500);
 /// Clocks of two processors do not tick alike.
 const SLACK: Duration = Duration::from_millis(50);
 /// No read takes as long: what was replaced earlier is forgotten.
-const KEPT: Duration = Duration::from_secs(300);
+const KEPT: Duration = Duration::from_mins(5);
 
 /// Of all registers.
 #[derive(Debug)]
@@ -139,7 +139,7 @@ mod tests {
         // At the same time as the third.
         let (called, answered) = (since + Duration::from_secs(3), since + Duration::from_secs(5));
         assignments.note(Acknowledged { client: 2, value: 8, called, answered });
-        let least = assignments.least(1, since + Duration::from_secs(60)).unwrap();
+        let least = assignments.least(1, since + Duration::from_mins(1)).unwrap();
         assert_eq!(least.value, 30);
         assert_eq!([7, 8, 9].map(|value| assignments.is_older(value, &least)), [false, false, true]);
     }

@@ -60,6 +60,8 @@ impl Goal for Split {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use evershard_proto::v1::{Routing, ShardDescription, ShardSplit};
 
     use super::*;
@@ -72,9 +74,9 @@ mod tests {
             let splits = splitting.iter().map(|&group| ShardSplit { group, ..Default::default() }).collect();
             Split { group: 1 }.progress(&Placement { routing, splits, ..Default::default() })
         };
-        assert!(matches!(progress(&[1], &[1]), Progress::Working(_)));
-        assert!(matches!(progress(&[2, 3], &[1]), Progress::Working(_)));
-        assert!(matches!(progress(&[1], &[]), Progress::Stuck(_)));
+        assert_matches!(progress(&[1], &[1]), Progress::Working(_));
+        assert_matches!(progress(&[2, 3], &[1]), Progress::Working(_));
+        assert_matches!(progress(&[1], &[]), Progress::Stuck(_));
         assert_eq!(progress(&[2, 3], &[2]), Progress::Done);
     }
 }

@@ -19,7 +19,7 @@ use crate::explore::world::{POWER, connect};
 /// Of the job and its table.
 const NAME: &str = "model";
 /// Outlasts every fault.
-const WORKER_LEASE: Duration = Duration::from_secs(600);
+const WORKER_LEASE: Duration = Duration::from_mins(10);
 /// A schedule that is not paused takes its checkpoint within this time.
 const DRILL_LASTS: Duration = Duration::from_secs(2);
 /// Together they outlast a schedule's pause after a failure.

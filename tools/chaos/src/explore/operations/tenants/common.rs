@@ -15,7 +15,7 @@ pub(super) const COUNTS_DIM: usize = 64;
 /// Rows of [`COUNTS`] from here on hold the tenant's signature.
 pub(super) const FIRST_SIGNED: u64 = 1000;
 /// Outlasts every fault, so only a restore or a successor fences a worker.
-const LEASE: Duration = Duration::from_secs(600);
+const LEASE: Duration = Duration::from_mins(10);
 
 /// Rows or gradients that only this tenant writes.
 pub(super) fn signature(tenant: u32, ids: &[u64]) -> Vec<f32> {

@@ -21,7 +21,7 @@ use crate::mirrored_run::{MirroredRun, StartError};
 pub(super) const MODEL: &str = "model";
 const SHORT_LEASE: Duration = Duration::from_secs(4);
 /// Outlasts every fault.
-const LONG_LEASE: Duration = Duration::from_secs(600);
+const LONG_LEASE: Duration = Duration::from_mins(10);
 /// A checkpoint that is due begins to wait for the worker's state within this time.
 const LAST_MOMENTS: Duration = Duration::from_millis(300);
 
