@@ -11,11 +11,10 @@ use evershard_node::group::{Proposer, expect_short_name};
 use evershard_node::replica::MetaView;
 use evershard_process::{now_ms, random_id};
 use evershard_proto::cluster_version::CLUSTER_VERSION_HISTORIES;
-use evershard_proto::namespace::{Scope, split};
+use evershard_proto::namespace::Scope;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
-    DiscardedRun, ErrorKind, ListKeptReply, MetaState, Recovery, RecoveryPoints, SetAside, SwapRun,
-    SwapRunRequest,
+    DiscardedRun, ListKeptReply, MetaState, Recovery, RecoveryPoints, SetAside, SwapRun, SwapRunRequest,
 };
 
 use crate::catalog::Catalog;

@@ -201,8 +201,8 @@ async fn candidates_at(
         } else {
             resumable(job, owner, &content)
         };
-        let fits = |then: &&JobEntry| owner.is_saved_in(&content) && !content.is_replayed();
-        let Some(then) = then.filter(fits) else { continue };
+        let fits = owner.is_saved_in(&content) && !content.is_replayed();
+        let Some(then) = then.filter(|_| fits) else { continue };
         let point = RewindPoint {
             url: String::new(),
             name: content.name.to_string(),
