@@ -4,6 +4,7 @@ import collections
 import copy
 import threading
 
+import numpy as np
 import pytest
 import resident_programs as programs
 import torch
@@ -11,7 +12,7 @@ from check_resident import learn, long_spans, open_run  # noqa: F401
 from check_steps import Clicks, batches, counted, weights_of
 from on_device import DEVICE, traffic
 from torch import nn
-from torch_models import ADAGRAD, DIM
+from torch_models import ADAGRAD, DIM, ROWS
 
 import evershard as es
 import evershard.torch as est
@@ -98,6 +99,9 @@ def test_rows_that_leave_the_device_after_they_were_located_come_again(small, na
                     resident.commit("a test")
                     resident.rows.resize(0)
                     resident.rows.resize(1 << 20)
+                    # These take the free places.
+                    others = [(table, np.arange(ROWS, dtype=np.uint64), None) for table in resident.tables.values()]
+                    resident.accelerator.gather(others, torch.float32)
                 learn(run, ids)
         return weights_of(model)
 
