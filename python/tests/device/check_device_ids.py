@@ -191,6 +191,25 @@ def test_code_that_needs_the_memory_of_an_output_gets_a_plain_tensor(small, name
     assert seen == [torch.Tensor] * 2
 
 
+@counted
+def test_a_stream_that_begins_to_wait_between_two_lookups_gets_the_first_output(small, name):
+    from simulated import checking_streams
+
+    streams, kept = torch.get_device_module(DEVICE), []
+    side = streams.Stream()
+
+    def between(model, rows, ids):
+        side.wait_stream(streams.current_stream())
+        kept.append(rows[0])
+
+    model, ids = deferring(small, name)
+    with checking_streams() as races:
+        model(ids, between)
+        with streams.stream(side):
+            kept[0].neg()
+        assert races == []
+
+
 def test_an_id_out_of_range_raises_in_its_call(small, name):
     kept = []
     model, ids = deferring(small, name)

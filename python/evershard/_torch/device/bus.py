@@ -47,6 +47,12 @@ def current_stream(device: torch.device) -> torch.Stream:
     return module_of(device).current_stream(device)
 
 
+def is_capturing(device: torch.device) -> bool:
+    """Whether the current stream records a CUDA graph."""
+    with selected(device):
+        return bool(getattr(module_of(device), "is_current_stream_capturing", bool)())
+
+
 class Event:
     """The end of the work that the current stream has been given so far. Any thread may call the methods."""
 

@@ -27,7 +27,7 @@ class Markers:
         # Any thread may start a collective.
         with bus.selected(self._device):
             # An event inside a CUDA graph cannot be queried.
-            if not getattr(bus.module_of(self._device), "is_current_stream_capturing", bool)():
+            if not bus.is_capturing(self._device):
                 self._queued.append((number, bus.Event(self._device)))
 
     def first_unreached(self) -> int | None:

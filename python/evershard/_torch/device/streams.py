@@ -27,8 +27,11 @@ class _Thread(threading.local):
 _thread = _Thread()
 #: For each watched device: the script's streams, and the ticks for which each still counts.
 _used: dict[torch.device, dict[torch.Stream, int]] = {}
+#: By device and stream: the end of its last work for `precede_others`, and the streams that wait for that.
+_late: dict[tuple[torch.device, torch.Stream], tuple[bus.Event, set[torch.Stream]]] = {}
 # A forked process cannot use its parent's devices.
 os.register_at_fork(after_in_child=_used.clear)
+os.register_at_fork(after_in_child=_late.clear)
 
 
 def watch(device: torch.device) -> None:
@@ -40,8 +43,22 @@ def watch(device: torch.device) -> None:
 
 def note() -> None:
     """The script uses the current stream of this thread."""
-    for device, streams in () if _thread.is_apart else tuple(_used.items()):
+    if _thread.is_apart:
+        return
+    for device, streams in tuple(_used.items()):
         streams[bus.current_stream(device)] = _TICKS
+    for (device, _), (end, waiting) in tuple(_late.items()):
+        # A CUDA graph cannot wait for other work.
+        if (stream := bus.current_stream(device)) not in waiting and not bus.is_capturing(device):
+            waiting.add(stream)
+            end.share([])
+
+
+def precede_others(device: torch.device) -> None:
+    """For work that was queued later than the script expects. Each stream that it selects from now on waits for it."""
+    if bus.has_streams(device):
+        watch(device)
+        _late[device, bus.current_stream(device)] = (bus.Event(device), set())
 
 
 def join() -> None:

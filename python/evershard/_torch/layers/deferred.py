@@ -21,7 +21,7 @@ import torch
 
 from evershard._torch.compat import private
 from evershard._torch.compat.gaps import Gap
-from evershard._torch.device import Event, Promise, bus, download
+from evershard._torch.device import Event, Promise, bus, download, streams
 from evershard._torch.grad import Handle
 from evershard.table import Table
 
@@ -117,13 +117,14 @@ class _Series:
                         f"table {place.module.table.name!r} or its module has changed before the output of a lookup "
                         "was used, unlike in the model's first call: pass that lookup its ids on the CPU"
                     )
-            outputs = self._outputs([*((one.place.module, one.arguments) for one in waiting), *last])
+            late = [(one.place.module, one.arguments) for one in waiting]
+            outputs = self._outputs([*late, *last], are_late=bool(late))
             for one, output in zip(waiting, outputs):
                 one.promise.keep(output)
             self._has_failed = False
             return outputs[len(waiting) :]
 
-    def _outputs(self, lookups: list[tuple[Deferrable, Arguments]]) -> list[torch.Tensor]:
+    def _outputs(self, lookups: list[tuple[Deferrable, Arguments]], are_late: bool) -> list[torch.Tensor]:
         device, stream, has_gradients, is_inference = self.mode
         is_elsewhere = stream != _Mode.current(device).stream
         with (
@@ -134,6 +135,8 @@ class _Series:
             read = download([arguments[0] for _, arguments in lookups])
             on_host = [(module, (ids, *arguments[1:])) for (module, arguments), ids in zip(lookups, read)]
             outputs = self._look_up(on_host, self._habits.has_several_series)
+            if are_late:
+                streams.precede_others(device)
             made = Event(device) if is_elsewhere else None
         if made is not None:
             made.share(outputs)
