@@ -242,7 +242,7 @@ async fn an_unknown_command_halts_its_group_only() {
     let Err(ProposeError::Halted { reason }) = outcome else { panic!("{outcome:?}") };
     assert!(reason.contains("an unknown kind"), "{reason}");
     let group = cluster.group(leader, 1);
-    assert_matches!(group.propose(command(1)), Err(ProposeError::Halted { .. }));
+    assert_matches!(group.propose(command(1)).err(), Some(ProposeError::Halted { .. }));
     assert_matches!(group.serving_lease(), Err(NotServing::Halted { .. }));
     eventually("it says so", || (group.status().role == Role::Stopped).then_some(())).await;
     assert!(group.status().halted.is_some());
