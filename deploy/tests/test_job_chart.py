@@ -108,3 +108,8 @@ def test_a_pod_takes_what_gpu_clusters_need_and_keeps_the_rest():
 def test_a_wrong_value_is_refused_by_name(setting, named):
     done = run(*TEMPLATE, f"--set={setting}", check=False)
     assert done.returncode != 0 and named in done.stderr
+
+
+def test_a_release_with_a_dot_is_refused():
+    done = run("helm", "template", "ranking-v1.2", JOB_CHART, REQUIRED, check=False)
+    assert done.returncode != 0 and "DNS label" in done.stderr and "ranking-v1-2" in done.stderr

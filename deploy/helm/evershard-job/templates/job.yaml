@@ -4,6 +4,9 @@
 {{- if gt $indexes 100000 }}
 {{- fail (printf "maxReplacements is too high for %d pods: Kubernetes allows %d" $pods (sub (div 100000 $pods) 2)) }}
 {{- end }}
+{{- if contains "." .Release.Name }}
+{{- fail (printf "the pods of an indexed Job take their host names from the release, and a host name is a DNS label, which has no dots: name it %s" (replace "." "-" .Release.Name)) }}
+{{- end }}
 {{- $program := first .Values.command }}
 {{- if or (eq (base $program) "torchrun") (has "torch.distributed.run" .Values.command) }}
 {{- fail "command: leave out torchrun, which the chart adds. Set hosts, ranksPerHost and torchrunArgs instead" }}
