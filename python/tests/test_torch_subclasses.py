@@ -1,6 +1,7 @@
 """``convert(subclasses=True)`` and ``convert(initializer=...)``, which move what a port could not."""
 
 import copy
+import io
 import pickle
 
 import pytest
@@ -69,6 +70,41 @@ def test_subclasses_train_as_in_pytorch(small, name):
     copies = [copy.deepcopy(ours), pickle.loads(pickle.dumps(ours))]
     for model in (*copies, pickle.loads(pickle.dumps(est.materialize(ours)))):
         torch.testing.assert_close(model(batch(9)), plain(batch(9)))
+
+
+class Small(nn.Embedding):
+    """It moves without ``subclasses=True``."""
+
+    def __init__(self):
+        super().__init__(ROWS, DIM)
+
+    def reset_parameters(self):
+        super().reset_parameters()
+        nn.init.constant_(self.weight, 0.5)
+
+
+def test_a_saved_model_loads_with_only_its_own_classes(small, name):
+    kinds = [Scaled, Shifted, Pooled, Small]
+    model = est.convert(nn.ModuleList(kind() for kind in kinds), small, ADAGRAD, name=name, subclasses=True)
+    file = io.BytesIO()
+    torch.save(model, file)
+    with torch.serialization.safe_globals([nn.ModuleList, *kinds]):
+        loaded = torch.load(io.BytesIO(file.getvalue()))
+    assert list(map(type, loaded)) == list(map(type, copy.deepcopy(model))) == kinds
+    for plain, converted in zip(loaded, model):
+        assert converted.__class__ is type(converted)
+        assert torch.equal(plain(batch(0)), converted(batch(0)))
+
+
+def test_a_subclass_that_only_initializes_resets_and_may_be_unbounded(small, name):
+    module = est.convert(Small(), small, ADAGRAD, name=name)
+    learn(module, module(batch(0)).sum())
+    module.reset_parameters()
+    assert module.weight.unique().tolist() == [0.5]
+    module = est.convert(Small(), small, ADAGRAD, name=f"{name}b", unbounded=True, initializer=es.Constant(1.0))
+    ids = torch.tensor([1 << 40])
+    learn(module, module(ids).sum())
+    assert torch.equal(est.materialize(module)(ids), module(ids))
 
 
 def test_a_subclass_resets_and_loads_its_rows(small, name):

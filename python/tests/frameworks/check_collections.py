@@ -4,6 +4,7 @@ One test runs this file, because a simulated device needs a process of its own.
 """
 
 import copy
+import io
 import os
 import subprocess
 import sys
@@ -112,6 +113,19 @@ def test_lengths_that_do_not_fit_the_ids_raise(small, name, kind, extra):
     ids, lengths = (torch.ones(len(NAMES) + more, dtype=torch.long) for more in (extra, 0))
     with pytest.raises(RuntimeError, match="split_sizes"):
         collection(small, name, kind)(torchrec.KeyedJaggedTensor(NAMES, ids, ids.float(), lengths))
+
+
+@pytest.mark.parametrize("kind", ["Embedding", "EmbeddingBag"])
+def test_a_saved_collection_names_only_what_torchrecs_own_does(small, name, kind):
+    def names_in(model):
+        file = io.BytesIO()
+        torch.save(model, file)
+        return set(torch.serialization.get_unsafe_globals_in_checkpoint(io.BytesIO(file.getvalue())))
+
+    tables = [getattr(torchrec, f"{kind}Config")(ROWS, DIM, "t", feature_names=["f"])]
+    ours = getattr(est, f"{kind}Collection")(tables, cluster=small, optimizer=es.Adagrad(lr=0.1), name=name)
+    assert names_in(ours) == names_in(getattr(torchrec, f"{kind}Collection")(tables))
+    assert ours.__class__ is type(ours)
 
 
 def test_copies_and_waits_do_not_grow_with_the_features(small, name):

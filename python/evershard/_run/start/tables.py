@@ -56,7 +56,9 @@ def open_tables(
     before_replacing = functools.partial(discard, job, model)
     prepare = drafts.prepare if warm is None else warm.seed
     known = description.stored(job.cluster, job.name).get("embeddings", {}) if job.has_trained and not fresh else {}
-    caller = Caller(before_replacing, given.stage is not None, lambda *both: with_known_rows(prepare(*both), known))
+    caller = Caller(
+        before_replacing, given.stage is not None, lambda *both: with_known_rows(prepare(*both), known), knows_rows=True
+    )
     if_exists = "replace" if fresh else "resume"
     try:
         for conversion in conversions_of(model, given.rule, given.convert):

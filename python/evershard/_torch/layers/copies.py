@@ -6,6 +6,8 @@ its tables, because PyTorch shares the weights there too.
 
 from __future__ import annotations
 
+import copyreg
+import threading
 from typing import Any, NoReturn
 
 from torch import nn
@@ -15,18 +17,39 @@ from evershard.errors import TooLarge
 
 _CLUSTER_ATTRIBUTES = (
     "table lr consistency max_staleness_ms weight_handle table_checkpoints saves_rows dynamic_rows is_from_pytorch "
-    "lists_handles is_table_reader rows_begin_with may_resume_rows _settings _excluded _reset is_read_only "
+    "lists_handles is_table_reader rows_begin_with may_resume_rows _settings _excluded is_read_only "
     "was_in_memory _initializer has_other_rows matches_loaded_rows"
 )
 _WITHOUT_VALUES = ("shape", "size", "dim", "ndim", "numel", "element_size", "is_floating_point")
+#: The only one that PyTorch's safe loader reads. ``copy`` asks for another one, and does not check the class.
+_SAFE_PROTOCOL = 2
+#: By the id of the module that this thread is about to pickle: the class of its copy.
+_pickled = threading.local()
 
 
-def reduce_to(kind: type, state: dict[str, Any]) -> tuple:
-    """The result of ``__reduce_ex__`` for an object whose copy has another class."""
-    # PyTorch's safe loader calls only the classes that the script has named.
+class PickledClass:
+    """The ``__class__`` of a module whose pickle has another class. It is the true one, except for one read by pickle.
+
+    PyTorch's safe loader calls only the classes that the script has named. Pickle's only way to create an object of
+    such a class without its constructor first checks that the original has that class.
+    """
+
+    def __get__(self, module: object, owner: type) -> type:
+        kind: type = vars(_pickled).pop(str(id(module)), owner)
+        return kind
+
+    def __set__(self, module: object, kind: type) -> None:
+        vars(object)["__class__"].__set__(module, kind)
+
+
+def reduce_to(module: nn.Module, kind: type, state: dict[str, Any], protocol: int) -> tuple:
+    """The result of ``__reduce_ex__`` for a module whose copy has another class. Most need a `PickledClass`."""
     if kind in (nn.Embedding, nn.EmbeddingBag):
         return kind, (0, 0), state
-    return object.__new__, (kind,), state
+    if protocol != _SAFE_PROTOCOL:
+        return object.__new__, (kind,), state
+    vars(_pickled)[str(id(module))] = kind
+    return vars(copyreg)["__newobj__"], (kind,), state
 
 
 def without_cluster(state: dict[str, Any]) -> dict[str, Any]:

@@ -1,7 +1,7 @@
 """Refuses the first step of a script that starts from the beginning on rows that an earlier run has trained.
 
 Rows that differ from the model's prove nothing, since another rank may just have uploaded its own. So the first step
-of a run records its start in the table `STARTS`, in one row for each table, rank and set of local parameters. The row
+of a run records its start in `uploaded.STARTS`, in one row for each table, rank and set of local parameters. The row
 has a fingerprint of how often those parameters were written. A run that loads them, even before `convert`, has another
 one, while the random seed does not matter.
 """
@@ -20,10 +20,10 @@ from torch import nn
 from evershard._torch.compat import private
 from evershard._torch.grad import Handle, Member, local_layers
 from evershard._torch.ranks import world_size
+from evershard._torch.tables import uploaded
 from evershard.errors import EvershardError, UnknownTable
 from evershard.hashing import hash_ids
 
-STARTS = "evershard.starts"
 #: The values of ``Member.rows_begin_with``, which is None while nothing explains the table's rows.
 NEW_ROWS, LOADED_ROWS = "new rows", "loaded rows"
 #: The fingerprint of a run that began with a loaded state. It matches every run that loads no layer.
@@ -122,11 +122,11 @@ def _record(cluster: Any, tables: dict[Any, Any], local: set[nn.Parameter], work
     fingerprint = _number(sorted(private.version_of(one) for one in local))
     job, epoch = (0, 0) if worker is None else (_number(worker.job.name), worker.epoch)
     try:
-        starts = cluster.table(STARTS)
+        starts = cluster.table(uploaded.STARTS)
     except UnknownTable:
         if not writes:
             return []
-        starts = cluster.create_table(STARTS, 3)
+        starts = cluster.create_table(uploaded.STARTS, 3)
     ids = hash_ids([repr((table.name, table.number, rank, shapes)) for table in tables])
     rows, exist = starts.pull(ids, return_exists=True)
     matching = (fingerprint,) if local_layers.has_loaded(local) else (_ANY, fingerprint)

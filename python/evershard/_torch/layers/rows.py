@@ -22,7 +22,7 @@ from evershard.errors import Conflict, InvalidArgument, UnknownTable
 from evershard.table import _checked_bound
 from evershard._torch.grad import Request, Handle, NO_CONTEXT, Member, is_spawning
 from evershard._torch.device import download, Distinct, Placement, Pooling
-from evershard._torch.tables import keyed_rows, plain_integer, upload
+from evershard._torch.tables import keyed_rows, plain_integer, upload, uploaded
 from evershard._torch.layers.weight import TableWeight
 from evershard.job import fenced_writes, require_current, step_of
 
@@ -163,7 +163,10 @@ class Rows(Member, private.OwnWeights):
         if freeze and optimizer is None and isinstance(table, str) and cluster is not None and table not in cluster.tables():
             cluster.create_table(table, dim, id_dtype="int64")
         table = find_table(table, cluster, dim, optimizer, options.pop("initializer", None))
-        upload.upload_rows([upload.Upload(table, embeddings)])
+        (known,) = uploaded.counts_of([table], is_writer=True)
+        if known < rows:
+            upload.upload_rows([upload.Upload(table, embeddings[known:], known)])
+            uploaded.record([(table, rows)])
         sample = np.linspace(0, rows - 1, min(rows, 1024), dtype=np.int64)
         has_other_rows = not np.array_equal(table.pull(sample), upload.as_stored(table, embeddings.detach()[sample]))
         if has_other_rows and if_exists is None:
@@ -362,7 +365,8 @@ class Rows(Member, private.OwnWeights):
         if is_spawning():
             return super().__reduce_ex__(protocol)
         state = copies.without_cluster(self.__getstate__())
-        return copies.reduce_to(self._class_of_copy(), private.with_parameter(state, "weight", self.weight_handle))
+        state = private.with_parameter(state, "weight", self.weight_handle)
+        return copies.reduce_to(self, self._class_of_copy(), state, protocol)
 
     def _class_of_copy(self) -> type:
         if "plain_class" in vars(type(self)):

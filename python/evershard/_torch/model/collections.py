@@ -18,7 +18,7 @@ def _reduce(collection: Any, protocol: Any) -> Any:
     """A copy is TorchRec's own collection."""
     if is_spawning() or "plain_class" not in vars(type(collection)):
         return object.__reduce_ex__(collection, protocol)
-    return copies.reduce_to(collection.plain_class, collection.__getstate__())
+    return copies.reduce_to(collection, collection.plain_class, collection.__getstate__(), protocol)
 
 
 class EmbeddingBagCollection(torchrec.EmbeddingBagCollection):
@@ -34,6 +34,7 @@ class EmbeddingBagCollection(torchrec.EmbeddingBagCollection):
     """
 
     plain_class = torchrec.EmbeddingBagCollection
+    __class__ = copies.PickledClass()
     __reduce_ex__ = _reduce
 
     def __init__(
@@ -81,6 +82,7 @@ class EmbeddingCollection(torchrec.EmbeddingCollection):
     """
 
     plain_class = torchrec.EmbeddingCollection
+    __class__ = copies.PickledClass()
     __reduce_ex__ = _reduce
 
     def __init__(

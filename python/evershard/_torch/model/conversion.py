@@ -66,6 +66,8 @@ class Caller(NamedTuple):
     may_retune: bool = False
     #: Runs on all ranks before tables are opened, and may give them other sources.
     prepare: Callable[[list[Wanted], Settings], list[Wanted]] = lambda wanted, settings: wanted
+    #: Whether `prepare` gives each table its `Wanted.known_rows`.
+    knows_rows: bool = False
 
 
 class _Converted:
@@ -77,13 +79,8 @@ class _Converted:
     #: The path, table name and seed of the conversion, and the paths of the embeddings that it excluded.
     _settings: tuple = (None,)
     _excluded: frozenset = frozenset()
-    #: The ``reset_parameters`` of the module's original class.
-    _reset: Any = None
     #: The conversion's initializer for weights on the meta device.
     _initializer: Initializer | None = None
-
-    def reset_parameters(self) -> None:
-        (self._reset or super().reset_parameters.__func__)(self)  # type: ignore[misc]
 
 
 class ConvertedEmbedding(_Converted, Embedding, nn.Embedding):  # type: ignore[misc]
@@ -147,7 +144,7 @@ def convert(
         exclude: paths of modules that stay local, together with their children.
         if_exists: what to do with an existing table. ``"resume"`` keeps its rows, ``"replace"`` drops it first,
             and ``"error"`` raises. The default raises if the table has other rows than the model, or belongs to
-            another model of this process.
+            another model of this process. Rows that were removed stay so, unless the table is empty.
         max_pull_bytes: the most that one operation on a whole ``weight`` may hold. Above it, reductions and scores run
             in pieces, and other operations raise ``TooLarge``. So does copying or saving the model, if the table is
             from the meta device.
@@ -248,7 +245,7 @@ def open_for_reading(model: nn.Module, cluster: Any, tables: dict[str, Any], ter
     def name_of(path: str) -> str:
         return str((tables.get(path) or tables[plain_path(model, path)])["table"])
 
-    caller = Caller(prepare=lambda wanted, _: with_known_rows(wanted, tables))
+    caller = Caller(prepare=lambda wanted, _: with_known_rows(wanted, tables), knows_rows=True)
     for dynamic, chosen in kinds.items():
         others = set(model.modules()) - chosen
         move(model, cluster, None, name_of, 0, others, None, terms, dynamic=dynamic, caller=caller, subclasses=True)
@@ -323,7 +320,7 @@ def move(
     rule = Retunable(optimizer) if caller.may_retune and optimizer is not None else optimizer
     sharing = {modules[0]: modules for _, modules in movable}
     wanted = [Wanted(name, module, configs.get(module)) for name, module in zip(names, sharing)]
-    shared = Settings(cluster, rule, seed, dtype, dynamic, initializer)
+    shared = Settings(cluster, rule, seed, dtype, dynamic, initializer, records_rows=not caller.knows_rows)
     for (name, first, *_), (table, is_uploaded, kind) in open_tables(caller.prepare(wanted, shared), shared, kept):
         modules, path, weight = sharing[first], paths[first], first.weight
         is_generated = weight.is_meta or kind is not None
@@ -474,10 +471,8 @@ def _take_over(modules: list[Any], table: Any, attributes: dict[str, Any], is_re
     handle.source = TableWeight(modules[0], handle)
     for module in modules:
         kind = _converted_class(module)
-        if not derived.is_plain(module):
+        if type(module) not in (nn.Embedding, nn.EmbeddingBag):
             kind = derived.combined(type(module), kind)
-        elif type(module).reset_parameters not in (nn.Embedding.reset_parameters, nn.EmbeddingBag.reset_parameters):
-            module._reset = type(module).reset_parameters
         # The handle takes this place in the order of the parameters.
         private.parameters_of(module)["weight"] = None
         module.__class__ = kind

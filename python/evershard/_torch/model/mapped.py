@@ -136,7 +136,7 @@ def ordered(found: KeyedRows) -> tuple[torch.Tensor, torch.Tensor]:
 
 def take_over(module: nn.Module, ids: torch.Tensor, rows: nn.Parameter) -> None:
     """Changes the class of a plain embedding, so its hooks, its options and every reference to it stay valid."""
-    module.__class__ = KINDS[type(module)]
+    module.__class__ = next(KINDS[base] for base in KINDS if isinstance(module, base))
     del module.weight
     module.rows = rows
     module.register_buffer("ids", ids)

@@ -17,7 +17,7 @@ from evershard._torch.compat import libraries, private
 from evershard._torch.compat.contexts import setting
 from evershard._torch.grad import Handle, materializing
 from evershard._torch.layers import TAKEN_BUFFERS, DenseParameters, Rows, layers_of, lookahead
-from evershard._torch.model import mapped
+from evershard._torch.model import mapped, subclasses
 from evershard._torch.tables import KeyedRows, upload
 
 
@@ -105,7 +105,7 @@ def _parameter(
 
 def _map_ids(module: Any, ids: dict[nn.Parameter, torch.Tensor]) -> None:
     """For the copy of a module that has the weight of an unbounded table."""
-    if type(module) not in mapped.KINDS or module.num_embeddings is not None:
+    if not subclasses.is_plain(module) or module.num_embeddings is not None:
         raise ValueError(
             f"a {type(module).__name__} has the weight of an embedding without num_embeddings, whose rows a copy "
             "stores in another order: look ids up by calling an embedding that has no custom forward"

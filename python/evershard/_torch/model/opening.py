@@ -16,7 +16,7 @@ from evershard._id_types import IdType
 from evershard._torch.compat import private
 from evershard._torch.grad import local_optimizers
 from evershard._torch.layers import find_table
-from evershard._torch.tables import plain_integer, rules, upload
+from evershard._torch.tables import plain_integer, rules, upload, uploaded
 from evershard.catalog import Catalog, Definition, Retunable, rule_in
 from evershard.cluster import Cluster
 from evershard.definitions import Constant, Initializer, Normal, Optimizer, Uniform
@@ -51,6 +51,8 @@ class Settings(NamedTuple):
     dynamic: Dynamic | None
     #: For weights on the meta device.
     initializer: Initializer | None
+    #: False for a run, which gives each table its `Wanted.known_rows`.
+    records_rows: bool = False
 
 
 class Wanted(NamedTuple):
@@ -63,7 +65,7 @@ class Wanted(NamedTuple):
     #: If they differ from `name`: the table that it opens, and the name from which a new table's seed derives.
     stored_as: str = ""
     seeded_as: str = ""
-    #: How many rows a run has recorded for the table. It has had them all, so one that it lacks was removed.
+    #: How many rows are recorded for the table. It has had them all, so one that it lacks was removed.
     known_rows: int = 0
 
 
@@ -170,6 +172,9 @@ def _open(group: Sequence[Wanted], settings: Settings) -> list[Opened]:
     weights = [initial_weight(one, settings) for one in group]
     paddings = [plain_integer(one.module.padding_idx) for one in group]
     found = _create_all(group, settings, weights) if is_writer else _find_all(group, settings, paddings)
+    stored = [table for table, is_generated, dynamic in found if not is_generated and dynamic is None]
+    recorded = dict(zip(stored, uploaded.counts_of(stored, is_writer))) if settings.records_rows else {}
+    group = [one._replace(known_rows=recorded.get(table, one.known_rows)) for one, (table, _, _) in zip(group, found)]
     generated = [table for table, is_generated, dynamic in found if is_writer and is_generated and dynamic is None]
     blank = {table for table, has_values in zip(generated, _generate_values(generated)) if not has_values}
     required: list[tuple[Table, list[int]]] = []
@@ -201,13 +206,16 @@ def _open(group: Sequence[Wanted], settings: Settings) -> list[Opened]:
             )
     upload.upload_rows([*uploads.values(), *added_rows, *padding_rows])
     upload.upload_rows(last_rows)
+    if is_writer:
+        sizes = {table: len(weight) for weight, (table, _, _) in zip(weights, found)}
+        uploaded.record([(table, sizes[table]) for table, count in recorded.items() if count < sizes[table]])
     everything = (*uploads.values(), *added_rows, *padding_rows, *last_rows)
     written = [one.table.name for one in everything if one.written]
-    uploaded = {module for module, one in uploads.items() if one.has_written_all}
+    complete = {module for module, one in uploads.items() if one.has_written_all}
     # A handle that has written does not follow a restore by another rank.
     reopened = {name: table or cluster.table(name) for name, table in zip(written, _many_tables.find(cluster, written))}
     return [
-        Opened(reopened.get(table.name, table), one.module in uploaded, dynamic)
+        Opened(reopened.get(table.name, table), one.module in complete, dynamic)
         for one, (table, _, dynamic) in zip(group, found)
     ]
 

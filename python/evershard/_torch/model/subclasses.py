@@ -14,6 +14,7 @@ from torch import nn
 
 from evershard._torch.compat import private
 from evershard._torch.grad import is_spawning
+from evershard._torch.layers import copies
 
 #: The attributes that a converted module gets besides those of its class, and PyTorch's methods that it needs.
 _TAKEN = {"table", "lr", "weight_handle", "get_extra_state", "set_extra_state"}
@@ -58,6 +59,7 @@ def combined(own: type[nn.Module], converted: Any) -> type[nn.Module]:
 
     if (own, converted) not in _combined:
         members = {"__module__": __name__, "__reduce_ex__": reduce, "plain_class": own}
+        members["__class__"] = copies.PickledClass()
         metaclass: Any = type(own)
         _combined[own, converted] = metaclass(own.__name__, (own, converted), members)
     return _combined[own, converted]

@@ -5,7 +5,7 @@ PyTorch's optimizers. It also counts lookups for admission and eviction, and upd
 It knows nothing of a training step.
 """
 
-from evershard._torch.tables import checkpoint_rows, forgotten_rows, keyed_rows, made_up, rules, upload
+from evershard._torch.tables import checkpoint_rows, forgotten_rows, keyed_rows, made_up, rules, upload, uploaded
 from evershard._torch.tables.census import Census
 from evershard._torch.tables.counted_set import CountedSet
 from evershard._torch.tables.integers import plain_integer
