@@ -9,6 +9,7 @@ import os
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
+from evershard._data.identity import Origin
 from evershard._data.leased_batches import LeasedBatches
 from evershard._data.partition_lane import Lane, Recipe
 from evershard._data.partition_source import Lanes, PartitionSource
@@ -72,6 +73,7 @@ class Partitions:
         self._recipe = Recipe(partitions, read, batch_size, micro_batches, collate, drop_last=drop_last)
         self._seed, self._lookahead = shuffle_seed, lookahead
         self._fingerprint = _hash([partitions, shuffle_seed])
+        self._origin = Origin(self._fingerprint, partitions, read is not None)
 
     def batches(self, worker: Worker, epoch: int = 0) -> Iterator[Any]:
         """Yields this worker's share of an epoch. Push each batch's gradients, then call ``worker.tick()``.
@@ -95,6 +97,10 @@ class Partitions:
         lanes = lanes or Lanes(lambda requests: map(Lane(self._recipe).__getitem__, requests))
         identity = _hash([worker.job.name, epoch, self._recipe.micro_batches, self._lookahead]) >> 1
         return PartitionSource(worker, lanes, epoch, order, self._fingerprint, self._lookahead, identity)
+
+
+def origin_of_partitions(data: Partitions) -> Origin:
+    return data._origin
 
 
 def _hash(value: Any) -> int:

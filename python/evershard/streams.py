@@ -7,6 +7,7 @@ import operator
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from evershard._data.identity import Origin
 from evershard._data.partition_lane import Recipe
 from evershard._data.stream.batches import StreamBatches
 from evershard._data.stream.feed import Feed, Settings
@@ -68,6 +69,7 @@ class Stream:
             raise InvalidArgument(f"max_wait must be a finite number of seconds and at least 0, not {max_wait}")
         recipe = Recipe([], None, batch_size, micro_batches, collate)
         self._settings = Settings(source, recipe, max_wait, _hash(["stream", source.identity]), min_batch_size)
+        self._origin = Origin(self._settings.fingerprint)
 
     def batches(self, worker: Worker) -> Iterator[Any]:
         """Yields this worker's share of the stream, and never ends. Push each batch's gradients, then tick.
@@ -83,3 +85,7 @@ class Stream:
         settings = self._settings
         identity = _hash([worker.job.name, settings.fingerprint, settings.recipe.micro_batches]) >> 1
         return StreamBatches(lambda: Feed(worker, settings, identity))
+
+
+def origin_of_stream(data: Stream) -> Origin:
+    return data._origin

@@ -128,10 +128,78 @@ def test_tensors_are_skipped_without_the_option(team, tmp_path, monkeypatch, wor
     torch.testing.assert_close(found, plain(script), atol=1e-5, rtol=0)
 
 
-def test_a_dataset_with_a_generator_that_is_not_kept_is_refused(team, tmp_path):
-    script = recording(lambda: DataLoader(Negatives(random.Random(0))), seek=True)
+class Counter:
+    def __init__(self):
+        self.count = 0
+
+    def randrange(self, _):
+        self.count += 1
+        return self.count
+
+
+class Masking:
+    """A collator with a generator of each kind."""
+
+    def __init__(self, seed=0):
+        self.sources = (np.random.default_rng(seed), np.random.RandomState(seed), torch.Generator().manual_seed(seed))
+
+    def __call__(self, samples):
+        modern, legacy, generator = self.sources
+        limit = 1 << 30
+        drawn = [modern.integers(limit), legacy.randint(limit), int(torch.randint(limit, (), generator=generator))]
+        return torch.tensor([*samples, *drawn])
+
+
+def with_closure():
+    draw = random.Random(0).randrange
+    return lambda samples: torch.tensor([*samples, *(draw(1 << 30) for _ in range(3))])
+
+
+@pytest.mark.parametrize(
+    "collator, options, read_ahead",
+    [
+        (Masking, {}, True),
+        (Masking, {"num_workers": 1, "persistent_workers": True}, False),
+        (with_closure, {"num_workers": 2}, False),
+    ],
+    ids=["ahead", "persistent", "workers"],
+)
+def test_a_collators_generators_give_the_same_numbers_after_a_restart(team, tmp_path, collator, options, read_ahead):
+    def script(run, point):
+        loader = DataLoader(range(ROWS), 3, collate_fn=collator(), **options)
+        seen = run.state.setdefault("seen", [])
+        for _ in run.epochs(2):
+            point()
+            for batch in run.batches(loader, seek=True, read_ahead=read_ahead):
+                point(), backward(run, batch % ROWS), step(run), seen.append(batch[3:].tolist())
+        return seen
+
+    warnings.filterwarnings("ignore", "This DataLoader will create")
+    calm = train(team, tmp_path, "calm", script)
+    # Inside the first epoch, and before the second one's loop.
+    for crash_at in (7, 3):
+        assert train(team, tmp_path, "run", script, crash_at) is None
+    assert train(team, tmp_path, "run", script) == calm
+    assert len({one for batch in calm for one in batch}) == 2 * 8 * 3, "no draw repeats"
+
+
+def test_a_collators_draws_depend_on_its_seed_but_not_on_the_workers():
+    def drawn(seed, count=None, **options):
+        torch.manual_seed(0)
+        loader = DataLoader(range(4), 2, collate_fn=Masking(seed), **options)
+        seeds = seeking.seeds_for(loader, (0, 0, 0))[:count]
+        return torch.stack(list(seeking.begin(loader, seeds, 0, threading.get_ident())))[:, 2:]
+
+    assert torch.equal(drawn(0), drawn(0, num_workers=1))
+    assert (drawn(0) != drawn(1)).all()
+    unseeded = Masking(0)
+    assert drawn(0, count=4).tolist() == [unseeded([]).tolist() for _ in range(2)], "a loop of release 0.10.0"
+
+
+def test_a_dataset_with_a_position_that_is_not_kept_is_refused(team, tmp_path):
+    script = recording(lambda: DataLoader(Negatives(Counter())), seek=True)
     train(team, tmp_path, "run", script, 5, harmless=["*"])
-    with pytest.raises(es.InexactRestart, match="a generator or a position of its own"):
+    with pytest.raises(es.InexactRestart, match="another generator or a position of its own"):
         train(team, tmp_path, "run", script, harmless=["*"])
 
 

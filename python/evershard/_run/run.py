@@ -279,7 +279,8 @@ class Run:
         """Yields the unfinished epochs below `count`, and commits the end of each.
 
         `data` is what the epochs give to `batches`. A restart raises if it differs, even if no epoch is left.
-        Without it, the run can only sample a dataset or list that the script has in a variable before its first loop.
+        Without it, the run can only sample a dataset or list that the script has in a variable before its first loop,
+        or leased data that exists already. That is known by the names of its partitions, and samples of their files.
         If it has no sample, a start of a finished run that trains nothing raises, unless a launcher has restarted it.
 
         The end of an epoch is not committed while gradients are accumulated across it, or if a table has
@@ -316,9 +317,9 @@ class Run:
             inputs, staleness, read_ahead: as for `pipeline`. A loader with a state can be read ahead only with
                 ``commit="manual"``. Resident rows are never stale.
             seek: a restart skips the trained batches of a map-style ``DataLoader`` without loading them. For that, the
-                global generators are seeded for each batch, so the dataset draws other numbers than without this
-                option. It must have no generator or position of its own. Lists, tensor datasets, leased data and
-                streams skip in any case. Other data raises `InvalidArgument`.
+                global generators, and those of the dataset and of ``collate_fn``, are seeded for each batch. So they
+                give other numbers than without this option. The dataset must have no position of its own. Lists,
+                tensor datasets, leased data and streams skip in any case. Other data raises `InvalidArgument`.
 
         Call ``optimizer.step()`` at most once per batch. All ranks must ``break`` at the same step.
 
@@ -487,8 +488,7 @@ class Run:
             return
         if self._start.is_resumed:
             # A restart after a failure has the data of the start that it repeats.
-            if parts.member.had_finished and not parts.member.is_own_restart():
-                parts.differences.require_checked_data()
+            parts.differences.require_old_data(must_be_sure=parts.member.had_finished_before_launch())
             parts.say(f"has nothing left to train at step {self.step}: for new data, pass a new stage=")
 
     @property

@@ -163,13 +163,29 @@ def test_a_collator_continues_from_a_state_without_its_generator(small, name, tm
     assert_restarts_exactly(attempt, name, [4, 6])
 
 
-@pytest.mark.parametrize("option", ["seek=True", "dataloader_persistent_workers"])
-def test_a_collators_generator_that_cannot_be_kept_is_named(small, name, tmp_path, capsys, option):
-    seeks = option == "seek=True"
-    trainer = trainer_in(tmp_path, dataloader_num_workers=int(not seeks), dataloader_persistent_workers=not seeks)
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        {"eval_strategy": "steps", "eval_steps": 2},
+        {"dataloader_num_workers": 1},
+        {"dataloader_num_workers": 1, "dataloader_persistent_workers": True},
+    ],
+    ids=["evaluated", "workers", "persistent"],
+)
+def test_a_seeded_collator_is_exact_with_seek(small, name, tmp_path, arguments):
+    def attempt(name, crash_at):
+        trainer = trainer_in(tmp_path, given={"callbacks": [Crash(crash_at)]}, max_steps=12, optim="sgd", **arguments)
+        trainer.data_collator = masking()
+        return finish(small, name, trainer, seek=True)
+
+    assert_restarts_exactly(attempt, name, [1, 3, 5, 6, 9])
+
+
+def test_a_collators_generator_that_cannot_be_kept_is_named(small, name, tmp_path, capsys):
+    trainer = trainer_in(tmp_path, dataloader_num_workers=1, dataloader_persistent_workers=True)
     trainer.data_collator = masking()
-    finish(small, name, trainer, seek=seeks)
-    assert f"cannot keep the generator of its collator with {option}" in capsys.readouterr().err
+    finish(small, name, trainer)
+    assert "cannot keep the generator of its collator with dataloader_persistent_workers" in capsys.readouterr().err
 
 
 class Columns(torch.utils.data.Dataset):

@@ -18,18 +18,17 @@ def generators_of_collator(trainer: Any, seeks: bool, say: Callable[[str], None]
     """By label. Evaluations draw from these too, so the run keeps them as it keeps the global ones."""
     args = trainer.args
     collator = trainer.data_collator
-    if not args.dataloader_num_workers:
+    if seeks or not args.dataloader_num_workers:
         transformers.seed_collator(collator)
     attributes = getattr(collator, "__dict__", {}).items()
     found = {f"collator.{name}": one for name, one in attributes if _is_generator(one)}
-    if (found or transformers.has_seed(collator)) and (seeks or args.dataloader_persistent_workers):
-        option = "seek=True" if seeks else "dataloader_persistent_workers"
+    if (found or transformers.has_seed(collator)) and args.dataloader_persistent_workers and not seeks:
         say(
-            f"cannot keep the generator of its collator with {option}, so a restart draws other random numbers: "
-            "remove that option, or the collator's own seed"
+            "cannot keep the generator of its collator with dataloader_persistent_workers, so a restart draws other "
+            "random numbers: pass seek=True to run_trainer(), or remove that option"
         )
     # Workers start each epoch with a copy.
-    return {} if seeks or args.dataloader_num_workers else found
+    return {} if args.dataloader_num_workers else found
 
 
 @contextlib.contextmanager

@@ -17,6 +17,7 @@ from torch.utils.data import DataLoader
 from evershard._run.loaders import evidence, resizing, seeking
 from evershard._run.loaders.carried import OwnGenerators, remember
 from evershard._run.loaders.generators import Generators, set_state, state_of
+from evershard._run.loaders.leased import LeasedData, origin_of
 from evershard._run.loaders.loader_copies import Trial, reread, spare_of, take
 from evershard._run.loaders.loader_traits import (
     INDEXED,
@@ -40,8 +41,8 @@ from evershard.errors import InvalidArgument, StateWarning
 
 _REMEDY = f"{NEW_DATA}. Shuffle with a seed, and read an iterator that outlives an epoch through run.keep()"
 _SEEKING_ADVICE = (
-    "With seek=True, a batch must depend only on its indices and the global generators: if the dataset has a generator "
-    "or a position of its own, use the global ones, or leased data"
+    "With seek=True, a batch must depend only on its indices and the generators of PyTorch, NumPy and random: if the "
+    "dataset has another generator or a position of its own, use one of those, or leased data"
 )
 _RANDOM = "it differs between any two reads"
 #: By id: the loaders whose persistent workers any run of this process has started.
@@ -61,6 +62,7 @@ class Loaders:
     ):
         self.differences = differences
         self.replays, self.epochs = replays, SamplerEpochs(replays.say)
+        self.leased = LeasedData(memory.setdefault("leased", {}), differences)
         self._generators, self._memory = generators, memory
         self._name = member.name
         self._rank = member.rank
@@ -79,6 +81,8 @@ class Loaders:
 
     def skip(self, loader: Any, place: tuple) -> None:
         """Gives the loader the state that it had after the last loop in this place, once after a restart."""
+        if (origin := origin_of(loader)) is not None:
+            return self.leased.skip(origin, place)
         key, is_known = place[::2], any(one is loader for one in self._users.values())
         self._note_user(loader, key)
         if key not in self._unclaimed or key not in self._loops:

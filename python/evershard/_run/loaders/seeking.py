@@ -1,7 +1,7 @@
 """Skips the trained batches of a loop without loading them.
 
 That is exact if a batch depends only on its indices, as with tensors. ``seek=True`` extends it to datasets that draw
-from the global generators, by seeding these for each batch. How the seeds are derived is a stored format.
+from the global generators or their own, by seeding these for each batch. How the seeds are derived is a stored format.
 """
 
 from __future__ import annotations
@@ -20,6 +20,8 @@ import numpy as np
 import torch
 from torch.utils import data
 
+from evershard._run.loaders import inner_generators
+from evershard._run.loaders.generators import set_state, state_of
 from evershard._run.loaders.loader_copies import take
 from evershard._run.loaders.loader_traits import INDEXED, is_stateful
 from evershard._run.loaders.replays import restoring_generators
@@ -64,15 +66,17 @@ def can_skip(loader: Any, seeds: Sequence[int] | None) -> bool:
 
 
 def seeds_for(loader: Any, place: tuple) -> list[int] | None:
-    """Those of a loop that begins now: one for the dataset, and three for the sampler. None if it needs none.
+    """Those of a loop that begins now: one for the dataset, three for the sampler, and one for `inner_generators`.
 
-    The dataset's follows from PyTorch's generator, as that of a worker does. Each of the sampler's follows from the
-    generator that it stands for, so ranks that have seeded that one alike still agree.
+    None if it needs none. The dataset's follows from PyTorch's generator, as that of a worker does. Each of the others
+    follows from the generators that it stands for, so ranks that have seeded the sampler's alike still agree.
     """
     if type(loader) in INDEXED or (_only_copies(loader) and _samples_eagerly(loader)):
         return None
     with restoring_generators():
         drawn = [_peek(loader.generator), _peek(None), np.random.bytes(8).hex(), random.getrandbits(64)]
+    inner = inner_generators.find(loader.dataset, loader.collate_fn)
+    drawn.append([state_of(inner[label]) for label in sorted(inner)])
     return [_hashed(at, one, *place)[0] for at, one in enumerate(drawn)]
 
 
@@ -81,7 +85,8 @@ def begin(loader: Any, seeds: Sequence[int] | None, rank: int, thread: int) -> I
     if not seeds or type(loader) in INDEXED or obstacle_of(loader):
         return iter(loader)
     wrap = functools.partial(_Tasks, seeds=seeds, rank=rank, thread=thread, is_eager=_samples_eagerly(loader))
-    return loader_passes.begin(loader, wrap, functools.partial(_fetch, thread))
+    inner = _Inner(lambda: (loader.dataset, loader.collate_fn))
+    return loader_passes.begin(loader, wrap, functools.partial(_fetch, thread, inner))
 
 
 def skip(loader: Any, iterator: Iterator[Any], until: int) -> Iterator[Any]:
@@ -94,6 +99,25 @@ def skip(loader: Any, iterator: Iterator[Any], until: int) -> Iterator[Any]:
     return take(indices, count - count % max(loader.num_workers, 1))
 
 
+class _Inner:
+    """The `inner_generators` of the parts that load batches in this process. Their first batch may create some."""
+
+    def __init__(self, parts: Callable[[], tuple[object, object]]):
+        self._parts = parts
+        self._searches = 0
+        self._found: dict[str, inner_generators.Generator] = {}
+
+    def get(self) -> dict[str, inner_generators.Generator]:
+        if self._searches < 2:
+            self._searches += 1
+            self._found = inner_generators.find(*self._parts())
+        return self._found
+
+
+#: Only a worker process uses it.
+_of_worker = _Inner(loader_passes.parts_in_worker)
+
+
 class _Task:
     """The indices of a batch, with its seeds.
 
@@ -101,11 +125,13 @@ class _Task:
     would show.
     """
 
-    def __init__(self, indices: Any, seeds: Sequence[int]):
+    def __init__(self, indices: Any, seeds: Sequence[int], key: int | None):
         self.indices, self.seeds = indices, seeds
+        #: For the inner generators. None in a loop that release 0.10.0 has begun.
+        self.key = key
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _seed_worker, (self.indices, self.seeds)
+        return _seed_worker, (self.indices, self.seeds, self.key)
 
 
 class _Tasks:
@@ -119,19 +145,27 @@ class _Tasks:
 
     def _next(self, indices: Iterator[Any], index: int) -> _Task:
         seeds = _hashed(self._seeds[0], self._rank, index)
+        key = _hashed(self._seeds[4], *seeds)[0] if self._seeds[4:] else None
         if self._is_eager or not index:
-            return _Task(next(indices), seeds)
-        with _seeded([_hashed(one, index)[0] for one in self._seeds[1:]], self._thread):
-            return _Task(next(indices), seeds)
+            return _Task(next(indices), seeds, key)
+        with _seeded([_hashed(one, index)[0] for one in self._seeds[1:4]], self._thread):
+            return _Task(next(indices), seeds, key)
 
 
-def _fetch(thread: int, load: Callable[[Any], Any], task: _Task) -> Any:
-    with _seeded(task.seeds, thread):
+def _fetch(thread: int, inner: _Inner, load: Callable[[Any], Any], task: _Task) -> Any:
+    with _seeded(task.seeds, thread), contextlib.ExitStack() as restoring:
+        if task.key is not None:
+            generators = inner.get()
+            for generator in generators.values():
+                restoring.callback(set_state, generator, state_of(generator))
+            inner_generators.seed(generators, task.key)
         return load(task.indices)
 
 
-def _seed_worker(indices: Any, seeds: Sequence[int]) -> Any:
+def _seed_worker(indices: Any, seeds: Sequence[int], key: int | None) -> Any:
     _seed(seeds)
+    if key is not None:
+        inner_generators.seed(_of_worker.get(), key)
     return indices
 
 

@@ -193,6 +193,8 @@ class Start:
         changes_model = parts.migration.changes_model
         observers: list[Observer] = [ModelChange(parts, progress)] if changes_model else []
         self._observers = observers
+        epoch_data = EpochData(progress, loaders)
+        observers.append(epoch_data)
         observers.append(watching.ScriptChecks(parts, others))
         observers += Start.make_observers(watching.LoadedRun(parts, progress, objects, others, contents.values.lost))
         tables = description.describe(member.name, parts.module)["tables"]
@@ -202,7 +204,6 @@ class Start:
         )
         committer.must_commit = changes_model
         self._waits = CheckpointWaits(parts.given.step_timeout, parts.watchdog.beat, agreement)
-        epoch_data = EpochData(progress, loaders)
         wrappers = None if progress.is_driven else Wrappers(parts.differences, parts.optimizer, parts.given.harmless)
         return Started(
             progress, committer, observers, marks, loaders, epoch_data, self._waits, parts.overlaps, wrappers

@@ -32,6 +32,10 @@ class Differences:
         #: Why some data could not be compared, and whether samples of any data were.
         self._unchecked = ""
         self._has_checked = False
+        #: As `_unchecked`, for data about which no other comparison says anything.
+        self._doubt = ""
+        #: The differences that are acceptable only if this start trains.
+        self._new_data: list[tuple[str, object, object]] = []
 
     def accepts(self, kind: str) -> bool:
         return kind in self._accepted
@@ -67,13 +71,21 @@ class Differences:
         """Data could not be compared. `remedy` makes that possible."""
         self._unchecked = self._unchecked or remedy
 
-    def require_checked_data(self) -> None:
+    def note_doubt(self, remedy: str) -> None:
+        """As `note_unchecked`, but it counts even if other data was compared."""
+        self._doubt = self._doubt or remedy
+
+    def note_new_data(self, facts: Sequence[tuple[str, object, object]]) -> None:
+        """Takes facts as `compare_data` does, of data that a later loop may train."""
+        self._new_data = self._new_data or list(facts)
+
+    def require_old_data(self, must_be_sure: bool) -> None:
         """For a start that trains nothing. With new data, it would pass the old model off as its result."""
-        if self._unchecked and not self._has_checked:
+        self.compare_data(self._new_data)
+        remedy = self._doubt or ("" if self._has_checked else self._unchecked)
+        if remedy and must_be_sure:
             cause = "has finished before, and cannot tell whether this start has new data, which it would not train"
-            self.stop(
-                "data", cause, f"for new data, pass a new stage=. To let a run compare its data, {self._unchecked}"
-            )
+            self.stop("data", cause, f"for new data, pass a new stage=. To let a run compare its data, {remedy}")
 
     def raise_if_stopped(self) -> None:
         """A script that catches the error must not commit afterwards."""

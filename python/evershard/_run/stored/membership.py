@@ -135,6 +135,16 @@ class Membership:
             return False
         return bool(self.table.read(Note.IDENTITY).get("launch", self._launch) == self._launch)
 
+    def had_finished_before_launch(self) -> bool:
+        """Whether the run had finished, and no attempt of this launch has trained it."""
+        if not self.had_finished:
+            return False
+        return not self.is_own_restart() or self.table.read(Note.IDENTITY).get("found_finished") == self._found_clock
+
+    @property
+    def _found_clock(self) -> int:
+        return int(self.found[0]["clock"]) if self.found else 0
+
     def join(self) -> Worker:
         if self.worker is None:
             attempt.require_no_rewind(self.cluster, self.name)
@@ -223,6 +233,9 @@ class Membership:
             identity = {"id": secrets.token_hex(8) if is_new or not known else known["id"], "launch": self._launch}
             if ids := list(filter(None, dict.fromkeys([*self._launch_ids, self.launch_id]))):
                 identity["launch_ids"] = ids[-_LAUNCH_IDS_MAX:]
+            # Otherwise the launcher's next attempt would pass where this one is refused.
+            if self.has_trained and self.had_finished_before_launch():
+                identity["found_finished"] = self._found_clock
             if self.is_repetition:
                 identity["is_repetition"] = True
             if identity != known:

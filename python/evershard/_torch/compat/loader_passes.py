@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import types
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
@@ -37,6 +38,14 @@ def begin(loader: Any, wrap: Callable[[Iterable[Any]], Iterable[Any]], fetch: Ca
         load = running._dataset_fetcher.fetch
         running._dataset_fetcher = types.SimpleNamespace(fetch=lambda item: fetch(load, item))
     return running
+
+
+def parts_in_worker() -> tuple[object, object]:
+    """This worker process's copies of the dataset and of ``collate_fn``, which has no public name there."""
+    frame: types.FrameType | None = sys._getframe()
+    while frame is not None and frame.f_code.co_name != "_worker_loop":
+        frame = frame.f_back
+    return (None, None) if frame is None else (frame.f_locals["dataset"], frame.f_locals["collate_fn"])
 
 
 def unassigned(iterator: Any) -> tuple[int, Iterator[Any]]:
