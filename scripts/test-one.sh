@@ -5,7 +5,7 @@
 source "$(dirname "$0")/common.sh"
 
 [ -n "${1:-}" ] || fail "name a package or a test, for example: make one IN=src/shard ONLY=duplicates"
-if [[ "${1%%::*}" = *.py || "${1%/}" = python/tests ]]; then
+if [[ "${1%%::*}" = *.py || "$1" = python/tests* ]]; then
     [ -e "${1%%::*}" ] || fail "${1%%::*} does not exist"
     scripts/setup.sh test
     use_rocksdb

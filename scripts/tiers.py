@@ -107,13 +107,14 @@ def gate_problems(gate: set[str], root: Path = ROOT) -> Iterator[str]:
 
 
 def python_problems(tiers: Tiers, files: Iterable[str], root: Path = ROOT) -> Iterator[str]:
-    """pytest gives a tier to each test of python/tests/test_*.py. Every other file with tests needs a target."""
+    """pytest gives a tier to the tests of python/tests/**/test_*.py. Every other file with tests needs a target."""
     workflow = (root / ".github/workflows/ci.yml").read_text()
     for target in tiers.elsewhere:
         if target not in re.findall(r"[\w-]+", workflow):
             yield f"the workflow does not run `make {target}`"
 
-    patterns = ["python/tests/test_*.py", *(pattern for own in tiers.elsewhere.values() for pattern in own)]
+    patterns = ["python/tests/test_*.py", "python/tests/*/test_*.py"]
+    patterns += [pattern for own in tiers.elsewhere.values() for pattern in own]
     for file in files:
         is_run = any(fnmatchcase(file, pattern) for pattern in patterns)
         if not is_run and "tests" in Path(file).parts and _tests_in(root / file):

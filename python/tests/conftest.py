@@ -26,6 +26,12 @@ os.environ.pop("KUBERNETES_SERVICE_HOST", None)
 
 sys.path.append(str(pathlib.Path(__file__).parents[2] / "scripts"))
 
+# Test files import each other by name, also when they run as scripts in other processes.
+TESTS = pathlib.Path(__file__).parent
+FOLDERS = sorted({str(path.parent) for path in TESTS.rglob("test_*.py")})
+sys.path += FOLDERS
+os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), *FOLDERS]))
+
 import pytest
 import tiers
 
@@ -60,7 +66,7 @@ def pytest_collection_modifyitems(config, items):
     """Selects a tier. Runs the files that use `cluster` last, because its nodes also take CPU time while they are idle."""
     if tier := config.getoption("--tier", None):
         lists = tiers.read()
-        items[:] = [item for item in items if lists.of_python(f"{item.path.name}::{item.nodeid.partition('::')[2]}") == tier]
+        items[:] = [item for item in items if lists.of_python(f"{item.path.relative_to(TESTS)}::{item.nodeid.partition('::')[2]}") == tier]
     late = {item.path for item in items if "cluster" in item.fixturenames}
     items.sort(key=lambda item: (item.path in late, item.path.name not in LONG_FILES))
 

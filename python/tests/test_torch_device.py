@@ -35,8 +35,8 @@ SELECTION = {
     "device/check_values.py": "",
     "device/check_hangs.py": "",
     "device/check_shards.py": "a_run_and_its_restart_peak_as_a_plain_loop_does[2]",
-    "test_torch_convert.py": "options_match frozen_weights_stay dtype_follows_to",
-    "test_torch_weight.py": "writes_reach_the_table the_gradient_is_indexed_by_id "
+    "_torch/test_torch_convert.py": "options_match frozen_weights_stay dtype_follows_to",
+    "_torch/test_torch_weight.py": "writes_reach_the_table the_gradient_is_indexed_by_id "
     "penalties_and_second_derivatives_cover_all_parameters a_large_table_is_used_by_rows_only",
 }
 LONG_SELECTION = {

@@ -1,4 +1,4 @@
-//! States that are built by hand. `python/tests/test_reports.py` has those that the package writes.
+//! States that are built by hand. `python/tests/ctl/test_reports.py` has those that the package writes.
 
 use evershard_formats::bytes_or_damaged;
 use evershard_proto::state_table::{DIM, floats_of};

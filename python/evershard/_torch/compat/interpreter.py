@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from types import FrameType, TracebackType
 from typing import Any
 
-#: python/tests/test_interpreter.py has passed up to this version. A later one runs `failed_tests` at the import.
+#: python/tests/_torch/test_interpreter.py has passed up to this version. A later one runs `failed_tests` at the import.
 _TESTED = (3, 15)
 #: Instructions that raise an exception again, and add nothing to its traceback.
 _RERAISING = ("RERAISE", "RAISE_VARARGS", "END_ASYNC_FOR", "CLEANUP_THROW")
