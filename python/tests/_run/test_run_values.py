@@ -10,6 +10,7 @@ import decimal
 import enum
 import functools
 import hashlib
+import importlib
 import itertools
 import math
 import random
@@ -484,6 +485,26 @@ def test_a_module_that_the_loop_imports_keeps_its_values(team, tmp_path, monkeyp
         results.append(train(team, tmp_path, "run", script, crash_at))
         del sys.modules["late_tally"]
     assert results == [None, (3, 50)] and sys.meta_path == finders
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+def test_a_module_that_is_named_model_keeps_its_values(team, tmp_path, monkeypatch, is_late):
+    def script(run, point):
+        source = None if is_late else importlib.import_module("model")
+        for ids in run.batches(BATCHES):
+            import model
+
+            learn(run, ids), point()
+            model.calls += 1
+        return (source or model).calls, hasattr(run.module, "calls")
+
+    monkeypatch.syspath_prepend(tmp_path)
+    (tmp_path / "model.py").write_text("calls = 0")
+    results = []
+    for crash_at in (2, None):
+        results.append(train(team, tmp_path, "run", script, crash_at))
+        del sys.modules["model"]
+    assert results == [None, (3, False)]
 
 
 @pytest.mark.parametrize("maker", ["os:getcwd", "builtins:print", "pandas:read_pickle", "pandas:HDFStore"])

@@ -92,11 +92,15 @@ class DictHolder(Holder):
         return super().step_to(name) if self.has_variables else f"[{name!r}]"
 
 
+def module_label(name: str) -> str:
+    return "<module model>" if name == "model" else name  # The run's model has the label "model".
+
+
 class GlobalsHolder(DictHolder):
     has_variables = True
 
     def __init__(self, path: str, names: dict[str, Any]):
-        super().__init__(str(names.get("__name__")), path, lambda: names)
+        super().__init__(module_label(str(names.get("__name__"))), path, lambda: names)
         self.files = [file] if type(file := names.get("__file__")) is str else []
 
 

@@ -34,7 +34,7 @@ from evershard._run.loop.script_values import ScriptValues
 from evershard._run.stored.differences import Differences
 from evershard._run.stored.membership import Membership
 from evershard._run.stored.position import BEFORE, BROKEN, INSIDE, Place
-from evershard._run.values import constants, copies, marks, places, records, syntax
+from evershard._run.values import constants, copies, holders, marks, places, records, syntax
 from evershard._run.values.aliases import Linker
 from evershard._run.values.blobs import Blobs
 from evershard._run.values.deferral import Deferral
@@ -363,8 +363,8 @@ class Values(ScriptValues):
             spec = importlib.util.find_spec(name) if is_named else None
             if spec is not None and self._known.script.has_file(spec.origin or "<frozen>"):
                 self._add_module(importlib.import_module(name))
-            elif name not in self._watcher.by_label:
-                lost = [entry for entry in self._committed if entry.names[0] == name]
+            elif (label := holders.module_label(name)) not in self._watcher.by_label:
+                lost = [entry for entry in self._committed if entry.names[0] == label]
                 self._stop_for([Failure(entry, f"import {name} before the first loop") for entry in lost])
 
     def _keep_copies(self, rows: Sequence[copies.RowCopy]) -> None:

@@ -126,7 +126,7 @@ class Search:
         """For a module that the script has imported after its first loop began."""
         self._is_late = True
         self._seen.update({id(one): one for one in (*self._known.objects(), *self._known.parts().values())})
-        self._visit(module, _Way(module.__name__, module.__name__))
+        self._visit(module, _Way(holders.module_label(module.__name__), module.__name__))
         self._finish()
 
     def _finish(self) -> None:
@@ -393,7 +393,7 @@ class Search:
 
     def _enter_globals(self, names: dict[str, Any], way: _Way) -> None:
         module = str(names.get("__name__"))
-        if id(names) not in self._seen and not (self._is_late and module in self._by_label):
+        if id(names) not in self._seen and not (self._is_late and holders.module_label(module) in self._by_label):
             self._objects_left -= 1
             self._add(Entries(holders.GlobalsHolder(module.rpartition(".")[2], names)), way.depth)
 
