@@ -255,8 +255,9 @@ def test_a_stream_is_named_with_data(small, name, tmp_path, capsys):
         return capsys.readouterr().err
 
     attempt(f"{name}-unnamed")
-    with pytest.raises(es.InexactRestart, match=r"name the data with run_trainer\(data=\)"):
-        attempt(f"{name}-unnamed")
+    assert "name the data with run_trainer(data=)" in attempt(f"{name}-unnamed")
+    with pytest.raises(es.InexactRestart, match="checksum of batch 0"):
+        finish(small, f"{name}-unnamed", trainer_in(tmp_path, data=Unsized(samples(10)[::-1])))
     attempt(name, data=[tmp_path / "a.txt"])
     assert "cannot compare its data" not in attempt(name, data=[tmp_path / "a.txt"])
     with pytest.raises(es.InexactRestart, match="checksum of data="):
