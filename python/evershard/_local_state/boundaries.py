@@ -95,9 +95,9 @@ class BoundaryTracker(Tracker):
         return str(self._copy_count % _SLOTS)
 
     def last_state(
-        self, cluster: Cluster, job: str, at: int, rank: int = 0, shares: bool = False
+        self, cluster: Cluster, job: str, at: int, rank: int = 0, shares: bool = False, joins: bool = True
     ) -> dict[str, object] | None:
-        return None if self._team.rank else super().last_state(cluster, job, at, rank, shares)
+        return None if self._team.rank else super().last_state(cluster, job, at, rank, shares, joins)
 
     def before_tick(self, tick: Tick) -> None:
         clock, frozen = self._ticked + 1, self._objects.frozen

@@ -42,11 +42,11 @@ class Tracker(Hook):
         return self.keeper.read_copy(self._run if self._copy_count else self._before, self._clock)
 
     def last_state(
-        self, cluster: Cluster, job: str, at: int, rank: int = 0, shares: bool = False
+        self, cluster: Cluster, job: str, at: int, rank: int = 0, shares: bool = False, joins: bool = True
     ) -> dict[str, Any] | None:
         """One module's part of `last_copy`, or None. With `shares`, unchanged frozen tensors are the module's own.
 
-        The first rank gets sharded tensors joined, and another rank gets its own shards.
+        The first rank gets sharded tensors joined if it `joins` them. Any other rank gets its own shards.
         """
         self._finish_copy()
         # All ranks of a host may do this at once. A copy of release 0.4.0 cannot be mapped.
@@ -55,7 +55,9 @@ class Tracker(Hook):
             return None
         with Fetcher(cluster, job, self._objects.parameters, shares) as fetch:
             found = Snapshot(data)
-            return dict(found.part(at, rank, self._objects.layouts, fetch) if rank else found.whole(at, rank, fetch))
+            if joins and not rank:
+                return dict(found.whole(at, rank, fetch))
+            return dict(found.part(at, rank, self._objects.layouts, fetch))
 
     def before_tick(self, tick: Tick) -> None:
         # A repeated tick may have succeeded already, and its copy may be the only valid one.

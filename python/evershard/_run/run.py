@@ -288,7 +288,7 @@ class Run:
         It also repeats the random draws between an epoch's loops, for which the cluster keeps a few KB per loop.
 
         In any case, `load` and a new stage get the layers with which the script leaves the run's ``with`` block.
-        They get the last commit's if those have new NaNs or overflows, and for the sharded parameters of FSDP2.
+        They get the last commit's if those have new NaNs or overflows. Under FSDP2, the ranks leave the block together.
 
         An epoch that drops all of its training batches, at least two, gets a `LoopWarning`, as do 1,000 such batches in
         a row. ``health`` reports the run as diverged if its gradients are not finite, if its weights are NaN or above

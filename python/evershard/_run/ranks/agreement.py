@@ -31,6 +31,8 @@ from evershard._torch.ranks import pace
 STALL_SECONDS = 5.0
 #: How long a rank that has bypassed DDP waits to learn whether the others have too.
 _BYPASS_SECONDS = 30.0
+#: How long a rank waits for one that is still inside its ``with`` block.
+_END_SECONDS_MAX = 7 * 24 * 3600.0
 #: A meeting's counter has three fields: the ranks that have come, those with data left, and those that do not wait.
 _FIELD = 1 << 20
 #: The hook finds its object here, so that the model can still be copied and pickled.
@@ -115,6 +117,20 @@ class Agreement(local_layers.Listener):
             if self._ddp is not None:
                 local_state.broadcast_buffers(self._ddp)
         return total < _FIELD
+
+    def gather_at_end(self, own: bytes) -> list[bytes]:
+        """Every rank's data. A rank's code after its loops may outlast the group's timeout and `step_timeout`."""
+        began = time.monotonic()
+        count = self._size if self._store is None else self._store.add("leaving", 1)
+        while count < self._size:
+            waited = time.monotonic() - began
+            if lost := self._lost_peers():
+                raise RuntimeError(f"run {self._name!r} cannot store its layers, because {lost}: restart all ranks")
+            if waited > _END_SECONDS_MAX:
+                raise TimeoutError(f"other ranks of run {self._name!r} have not left their with block: stop them")
+            time.sleep(min(max(waited / 4, 1e-4), 0.1))
+            count = self._store.add("leaving", 0)
+        return self._team.gather(own)
 
     def on_any_rank(self, value: bool) -> bool:
         return b"\1" in self._team.gather_fixed(bytes([value]))

@@ -9,28 +9,58 @@ An ending with new NaNs or overflows is not stored, because it has the statistic
 
 from __future__ import annotations
 
+import hashlib
+import operator
 from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import nn
 
+from evershard._run.ranks.agreement import Agreement
 from evershard._run.stored import layers
+from evershard._torch.compat import private
 
-#: By plain key. It leaves out sharded tensors, which only all ranks together could read.
+#: By plain key. Only `joined` includes sharded tensors, which all ranks must read together.
 Tensors = dict[str, torch.Tensor]
+State = Mapping[str, Any]
 
 
 def tensors_of(model: nn.Module) -> Tensors:
-    state = layers.state_of(model)
-    keys = layers.shapes_of(state)
-    return {
-        layers.plain_key(key): one for key, one in state.items() if layers.plain_key(key) in keys and _is_dense(one)
-    }
+    return _dense_of(layers.state_of(model))
 
 
 def copy_of(model: nn.Module) -> Tensors:
     return {key: one.to("cpu", copy=True) for key, one in tensors_of(model).items()}
+
+
+def joined(model: nn.Module, committed: Callable[[int], State | None], agreement: Agreement | None) -> Tensors:
+    """As `tensors_of`, for all ranks of a sharded model. Only the first rank gets any, and only if one has changed.
+
+    On the first rank, `committed` returns the state of any rank as readers get it now, or None if that is unknown.
+    """
+    state = layers.state_of(model)
+    if not dist.is_initialized():
+        if (old := committed(0)) is not None and _digest(_shards_of(old)) != _digest(_shards_of(state)):
+            raise RuntimeError(
+                "the script has changed sharded layers since the run's last commit, and storing them needs the process "
+                "group: call destroy_process_group() after the run's with block"
+            )
+        return tensors_of(model)
+    own = _digest_on(dist.get_rank(), state)
+    digests = [own] if agreement is None else agreement.gather_at_end(own)
+    olds = (_digest_on(rank, committed(rank)) for rank in range(len(digests)))
+    has_changed = not dist.get_rank() and any(map(operator.ne, olds, digests))
+    if not (has_changed if agreement is None else agreement.on_any_rank(has_changed)):
+        return {}
+    found = tensors_of(model)
+    for key, one in state.items():
+        if private.is_dtensor(one):
+            whole = one.full_tensor()
+            if not dist.get_rank():
+                found[layers.plain_key(key)] = whole.cpu()
+    return {} if dist.get_rank() else found
 
 
 def merged(
@@ -58,6 +88,31 @@ def differ(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:
     """Whether two states of one model differ in a tensor that an ending can have."""
     others = {layers.plain_key(key): one for key, one in second.items()}
     return any(_is_dense(one) and not _is_same(one, others.get(layers.plain_key(key))) for key, one in first.items())
+
+
+def _shards_of(state: State) -> Tensors:
+    return {layers.plain_key(key): one.to_local() for key, one in state.items() if private.is_dtensor(one)}
+
+
+def _digest_on(rank: int, state: State | None) -> bytes:
+    """Of a rank's shards. Readers get the other tensors from the first rank."""
+    if state is None:
+        return b""
+    return _digest({**_shards_of(state), **({} if rank else _dense_of(state))})
+
+
+def _digest(tensors: Tensors) -> bytes:
+    digest = hashlib.blake2b(digest_size=16)
+    for key in sorted(tensors):
+        digest.update(_bytes(tensors[key]).numpy().data)
+    return digest.digest()
+
+
+def _dense_of(state: State) -> Tensors:
+    keys = layers.shapes_of(state)
+    return {
+        layers.plain_key(key): one for key, one in state.items() if layers.plain_key(key) in keys and _is_dense(one)
+    }
 
 
 def _fitting(tensors: Tensors, old: Tensors) -> list[tuple[str, torch.Tensor]]:

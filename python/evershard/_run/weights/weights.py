@@ -456,14 +456,13 @@ class Weights(local_layers.Listener):
         progress = self._progress
         after_loop = self._ending
         self._ending = {}
-        if progress is None or self._tracker is None or not self._tracker.clock or not self._keeps_ending:
+        if progress is None or self._tracker is None or not self.is_exclusive:
             return
         if progress.target is not None or self._awaits_model_change or not self._has_layers:
             return
         # Otherwise the layers have a step that the rows lack.
-        final = {} if progress.open_steps else ending.tensors_of(self._model)
-        # The comparison would join the shards of all ranks, in the memory of one.
-        if not (after_loop or (final and not self._is_sharded)):
+        final = {} if progress.open_steps else self._final_layers(self._tracker, bool(after_loop))
+        if self._job.rank or not self._tracker.clock or not (after_loop or final):
             return
         worker = self._job.join()
         step_of(worker).drain()
@@ -480,6 +479,19 @@ class Weights(local_layers.Listener):
             require_current(worker)
             with self._job.writing():
                 journal.save_ending(merged, self._stage)
+
+    def _final_layers(self, tracker: Tracker, has_ending: bool) -> ending.Tensors:
+        """All ranks call this, until the run is over."""
+        job = self._job
+        if not self._is_sharded:
+            return {} if job.rank else ending.tensors_of(self._model)
+        if self.is_over:
+            return {}
+        step_of(job.join()).drain()
+        is_known = not (job.rank or Journal(job.cluster, job.name, tracker.clock).attached)
+        read = functools.partial(tracker.last_state, job.cluster, job.name, saved.MODEL, shares=True, joins=False)
+        whole = ending.joined(self._model, lambda rank: read(rank) if is_known else None, self.agreement)
+        return whole or (ending.tensors_of(self._model) if has_ending else {})
 
     def _say(self, text: str) -> None:
         print(f"run {self._job.name!r} {text}", file=sys.stderr, flush=True)

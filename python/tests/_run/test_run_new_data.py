@@ -3,7 +3,7 @@
 import pytest
 import torch
 from test_run import IDS, SAME_DATA, team  # noqa: F401
-from test_run_life import loop, open_run
+from test_run_script_changes import loop, open_run
 from torch.utils.data import DataLoader
 
 import evershard as es
