@@ -60,8 +60,8 @@ class Syntax:
         #: Those that are assigned if they are None or absent, and those that their own test's block assigns.
         self.lazy: set[Key] = set()
         self.guards: set[Key] = set()
-        #: By function: what it calls. And by a function with its line: the keys that it changes in place.
-        self.calls: dict[str, set[str]] = collections.defaultdict(set)
+        #: Pairs of a caller and what it calls. And by a function with its line: the keys that it changes in place.
+        self.calls: set[tuple[str, str]] = set()
         self.changes: dict[tuple[str, int], set[Key]] = collections.defaultdict(set)
         #: The functions that it gives to a thread.
         self.threads: set[str] = set()
@@ -128,7 +128,7 @@ class Syntax:
 
     def _visit_call(self, node: ast.Call, scope: _Scope) -> None:
         name = _name_of(node.func)
-        self.calls[scope.function].add(name)
+        self.calls.add((scope.function, name))
         if name.startswith(("load", "from_pretrained")):
             self.loaded.update(key for one in node.args for key in _keys_in(one, scope))
         elif "reduce" in name and not re.search(r"(?i)\b(max|min|avg|mean)\b", ast.unparse(node)):
@@ -186,20 +186,22 @@ class Origins:
         for key in filter(self._is_attribute, self._assignments):
             if key[0] or _stated(self._assignments[key]):
                 self._attributes[key[1]].add(key)
-        self._bindings = sum((file.bindings for file in files), collections.Counter())
+        self._bindings = collections.Counter(key for file in files for key in file.bindings.elements())
+        calls = {pair for file in files for pair in file.calls}
+        callers = {(name, function) for function, name in calls}
+        installers = _reached(callers, {name for _, name in calls if re.fullmatch(r"register\w*_hook", name)})
         #: The flags that are set together with a hook of PyTorch, and the sums that the ranks add up.
-        guards = ((key, _reached(files, file.guarded[key])) for file in files for key in file.guards & {*file.guarded})
-        self.installing = {key for key, names in guards if any(re.fullmatch(r"register\w*_hook", one) for one in names)}
+        self.installing = {key for file in files for key in file.guards if installers & file.guarded.get(key, set())}
         reduced = {key for file in files for key in file.reduced}
         sources = (one for key in reduced for one in self._assignments.get(key, ()))
         reduced |= {key for one in sources for key in _wrapped_in(one.value, one.scope)}
         self.summed = {key for key in reduced if any(_adds(one, key) for one in self._assignments.get(key, ()))}
         self.loaded = {key for file in files for key in file.loaded}
-        reading = _reached(files, {"__getitem__", "__getitems__", "__iter__", "__next__"})
+        reading = _reached(calls, {"__getitem__", "__getitems__", "__iter__", "__next__"})
         self.filled = {key for file in files for key, one in file.insertions if one.scope.function in reading}
         self._ending = {key for file in files for key in file.ending}
-        threads = {name for file in files for name in file.threads if "batches" not in _reached(files, {name})}
-        outside = _reached(files, threads | {name for name, _ in handlers})
+        threads = {name for file in files for name in file.threads} - _reached(callers, {"batches"})
+        outside = _reached(calls, threads | {name for name, _ in handlers})
         #: What a handler changes itself, and the flags of threads and of the functions that either calls.
         self.set_outside = {key for file in files for name in handlers for key in file.changes.get(name, ())}
         self.set_outside.update(
@@ -260,6 +262,7 @@ class Origins:
 
 
 origins_of = functools.lru_cache(maxsize=16)(Origins)
+_parsed: Callable[[str], Syntax] = functools.lru_cache(maxsize=64)(Syntax)
 
 
 def of_file(path: str) -> Syntax:
@@ -269,9 +272,6 @@ def of_file(path: str) -> Syntax:
 
 def text_of(path: str) -> str:
     return "".join(linecache.getlines(path))
-
-
-_parsed: Callable[[str], Syntax] = functools.lru_cache(maxsize=64)(Syntax)
 
 
 def _stated(assignments: Iterable[_Assignment]) -> list[_Assignment]:
@@ -301,10 +301,10 @@ def _name_of(function: ast.AST) -> str:
     return next(filter(None, names), f"<lambda>{getattr(function, 'lineno', 0)}")
 
 
-def _reached(files: Collection[Syntax], functions: set[str]) -> set[str]:
-    """With all that they call."""
-    called = {name for file in files for function in functions for name in file.calls.get(function, ())}
-    return functions if called <= functions else _reached(files, functions | called)
+def _reached(edges: Collection[tuple[str, str]], names: set[str]) -> set[str]:
+    """With all those that the edges lead to."""
+    following = {end for start, end in edges if start in names}
+    return names if following <= names else _reached(edges, names | following)
 
 
 def _variables_of(function: ast.AST) -> set[str]:
