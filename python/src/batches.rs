@@ -31,6 +31,21 @@ pub(crate) fn pull<'py>(
     Ok(results)
 }
 
+pub(crate) fn push(
+    py: Python<'_>,
+    connection: &Connection,
+    items: &[OwnedPush<'_>],
+    lr: Option<f32>,
+) -> PyResult<()> {
+    let client = connection.client.get()?;
+    let parts = push_parts(items)?;
+    let options = PushOptions { lr, ..PushOptions::default() };
+    let floats = items.iter().map(OwnedPush::floats).sum();
+    connection
+        .transfer(py, floats, async { client.push_parts_begin(&parts, options).await?.wait().await })
+        .map(|_| ())
+}
+
 pub(crate) fn begin_push<'py>(
     py: Python<'py>,
     connection: &Connection,

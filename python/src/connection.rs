@@ -18,9 +18,7 @@ use pyo3::types::PyDict;
 
 pub(crate) use crate::connecting::Connection;
 use crate::definitions::{self, Kind, Tensor};
-use crate::parts::{
-    Floats, Ids, OwnedPull, OwnedPush, Rows, Span, Weights, consistency_of, new_rows, push_parts,
-};
+use crate::parts::{Floats, Ids, OwnedPull, OwnedPush, Rows, Span, Weights, consistency_of, new_rows};
 use crate::pending::PendingPush;
 use crate::process_bound::ProcessBound;
 use crate::runtime::wait;
@@ -234,12 +232,7 @@ impl Connection {
     /// Gradients of several tables and tensors, none twice; waits for the quorum.
     #[pyo3(signature = (items, lr))]
     fn push_many<'py>(&self, py: Python<'py>, items: Vec<OwnedPush<'py>>, lr: Option<f32>) -> PyResult<()> {
-        let client = self.client.get()?;
-        let parts = push_parts(&items)?;
-        let options = PushOptions { lr, ..PushOptions::default() };
-        let floats = items.iter().map(OwnedPush::floats).sum();
-        self.transfer(py, floats, async { client.push_parts_begin(&parts, options).await?.wait().await })
-            .map(|_| ())
+        batches::push(py, self, &items, lr)
     }
 
     /// The same in groups of one learning rate each, without waiting. `urgent` has table numbers and the ids that go first.
