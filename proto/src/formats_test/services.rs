@@ -51,7 +51,7 @@ services! {
     ClusterScheduleRequest RestoreJobRequest RewindJobRequest MirrorPart MirrorEvent ListMirrorsRequest ListMirrorsReply
     AttendRequest Standing Seating CheckSeatingReply GuardTablesRequest GuardTablesReply
     KeepRecoveryPointsRequest RecoveryStatus SwapRunRequest SwapRunReply RemoveDiscardedRunRequest ListKeptRequest ListKeptReply
-    ReplaceTablesRequest ReplaceTablesReply ForkJobRequest TextKey RunReply MarkWritesRequest Forgetting ForgetRequest
+    ReplaceTablesRequest ReplaceTablesReply ForkJobRequest TextKey RunReply MarkWritesRequest ForgetRequest
     ForgetReply ListForgettingsRequest ListForgettingsReply FinishForgettingRequest
 }
 
