@@ -210,7 +210,7 @@ async fn a_worker_that_joins_when_all_are_held_is_neither_ahead_nor_behind() {
         let mut worker = job.worker(0).await.unwrap();
         push(&worker, &table).await;
         held.open();
-        judged(&cluster, 1, &place, "a worker advanced, joined or left during the cut").await;
+        judged(&cluster, 1, &place, "a worker advanced, wrote, joined or left during the cut").await;
         worker.tick(b"").await.unwrap();
         steps(&mut worker, &table, &is_made).await;
     };
