@@ -36,7 +36,7 @@ const ADMIN: &str = "AdminService/InitCluster AdminService/DropTable AdminServic
 /// What the admin of a namespace may not call.
 const CLUSTER_WIDE: &str = "AdminService/InitCluster AdminService/Scrub AdminService/TransferLeader AdminService/RaiseVersion
     AdminService/UnsafeRecover ClusterService/ChangePlacement NamespaceService/SetQuota MonitorService/GetActivity
-    CheckpointService/ClusterSchedule";
+    CheckpointService/ClusterSchedule RunService/Forget RunService/FinishForgetting";
 
 fn single() -> Options {
     Options { nodes: 1, shards: 1, replicas: 1, ..Options::default() }
@@ -130,12 +130,6 @@ async fn every_method_confines_a_scoped_token_and_refuses_an_expired_one() {
         let channel = channel(&cluster.endpoints(), &connector);
         for path in methods().iter().filter(|path| rank_needed(path) > 0) {
             let code = match open(&channel, path, Vec::new()).await {
-                // Reflection does not echo the namespace, so our channel rejects a reply that the guard allowed.
-                Err(status)
-                    if path.contains("Reflection") && status.message().contains("has no namespaces") =>
-                {
-                    Code::Ok
-                }
                 Err(status) => status.code(),
                 Ok(_) => Code::Ok,
             };

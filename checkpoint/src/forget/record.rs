@@ -15,7 +15,8 @@ use prost::Message;
 use crate::target::{Target, TargetError};
 
 const FOLDER: &str = "forgotten";
-const MAGIC_AND_VERSION: &[u8; 8] = b"EVSHFGT\x01";
+const MAGIC: &[u8; 7] = b"EVSHFGT";
+const VERSION: u32 = 1;
 const BYTES_MAX: u64 = 2 * (IDS_MAX * size_of::<u64>()) as u64;
 const READ_AT_ONCE: usize = 16;
 
@@ -31,11 +32,11 @@ fn id_of(name: &str) -> Option<u64> {
 
 pub(super) fn encode(record: &Forgetting) -> Bytes {
     let body = record.encode_to_vec();
-    [&MAGIC_AND_VERSION[..], &crc32fast::hash(&body).to_le_bytes(), &body].concat().into()
+    [&MAGIC[..], &[VERSION as u8], &crc32fast::hash(&body).to_le_bytes(), &body].concat().into()
 }
 
 pub(super) fn decode(bytes: &[u8]) -> Option<Forgetting> {
-    let (checksum, body) = bytes.strip_prefix(MAGIC_AND_VERSION)?.split_first_chunk()?;
+    let (checksum, body) = bytes.strip_prefix(MAGIC)?.strip_prefix(&[VERSION as u8])?.split_first_chunk()?;
     let is_intact = u32::from_le_bytes(*checksum) == crc32fast::hash(body);
     is_intact.then(|| Forgetting::decode(body).ok())?.filter(Forgetting::is_valid)
 }

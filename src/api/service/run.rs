@@ -95,7 +95,7 @@ service!(
             tenant.qualify(&mut request.table)?;
             request.urls.iter().try_for_each(|url| tenant.check_url(url))?;
             let turn = self.backups.restorer.exclude()?;
-            let namespaces = self.backups.forgettings.record(&request, !tenant.is_confined).await?;
+            let namespaces = self.backups.forgettings.record(&request).await?;
             drop(turn);
             Ok(Response::new(self.backups.forgettings.spread(namespaces, request.urls).await?))
         }

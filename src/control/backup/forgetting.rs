@@ -63,13 +63,8 @@ pub(super) async fn publish(state: &MetaState, scope: &Scope, target: &Target) -
 }
 
 impl Forgettings {
-    /// The request has the table's stored name. No restore may run meanwhile. Forks in other namespaces are covered only
-    /// if it is `across_namespaces`.
-    pub async fn record(
-        &self,
-        request: &ForgetRequest,
-        across_namespaces: bool,
-    ) -> Result<Vec<String>, RequestError> {
+    /// The request has the table's stored name. No restore may run meanwhile. The record also covers forks in other namespaces.
+    pub async fn record(&self, request: &ForgetRequest) -> Result<Vec<String>, RequestError> {
         expect_short_name(&request.table)?;
         self.view.expect_current().await?;
         let state = self.view.meta_state();
@@ -93,11 +88,6 @@ impl Forgettings {
             return Err(RequestError::new(ErrorKind::UnknownTable, what));
         }
         let others = forgettings::other_namespaces(&state, &record);
-        if !others.is_empty() && !across_namespaces {
-            let what =
-                "the run has a fork in another namespace, so this needs an admin token for the whole cluster";
-            return Err(RequestError::new(ErrorKind::Invalid, what));
-        }
         let mut namespaces = Vec::new();
         let of_fork = |namespace| Forgetting { namespace, table: String::new(), ..record.clone() };
         for one in others.into_iter().map(of_fork).chain([record.clone()]) {
