@@ -31,21 +31,29 @@ class Tiers:
     core_python: list[str]
     long_rust: list[str]
     long_python: list[str]
+    samples: list[str]
     not_tests: list[str]
     elsewhere: dict[str, list[str]]
 
     def of_python(self, test: str) -> str:
         if any(_names_python(entry, test) for entry in self.long_python):
             return "long"
+        if test not in self.samples and any(test.startswith(f"{_function_of(one)}[") for one in self.samples):
+            return "long"
         if any(_names_python(entry, test) for entry in self.core_python):
             return "core"
         return "gate"
+
+    def missing_samples(self, collected: list[str]) -> list[str]:
+        """Those whose function has only other cases. The gate would run none of them."""
+        functions = set(map(_function_of, collected))
+        return sorted(one for one in set(self.samples) - set(collected) if _function_of(one) in functions)
 
     def python_files(self, tier: str) -> list[str]:
         """What pytest has to collect. Importing all test files takes many seconds."""
         if tier == "gate":
             return ["python/tests"]
-        entries = self.core_python if tier == "core" else self.long_python
+        entries = self.core_python if tier == "core" else [*self.long_python, *self.samples]
         return sorted({f"python/tests/{entry.partition('::')[0]}" for entry in entries})
 
     def rust_filter(self, tier: str) -> str:
@@ -62,6 +70,7 @@ def read(root: Path = ROOT) -> Tiers:
         core_python=lists["core"]["python"],
         long_rust=lists["long"]["rust"],
         long_python=lists["long"]["python"],
+        samples=lists["long"]["samples"],
         not_tests=lists["not_tests"],
         elsewhere=lists["elsewhere"],
     )
@@ -70,6 +79,10 @@ def read(root: Path = ROOT) -> Tiers:
 def _names_python(entry: str, test: str) -> bool:
     """An entry is a file, a function with all its parameters, or one case."""
     return test == entry or test.startswith((f"{entry}::", f"{entry}["))
+
+
+def _function_of(case: str) -> str:
+    return case.partition("[")[0]
 
 
 def _as_filter(entry: str) -> str:
@@ -120,10 +133,10 @@ def python_problems(tiers: Tiers, files: Iterable[str], root: Path = ROOT) -> It
         if not is_run and "tests" in Path(file).parts and _tests_in(root / file):
             yield f"{file} has tests, but is in no tier"
 
-    for entry in [*tiers.core_python, *tiers.long_python]:
+    for entry in [*tiers.core_python, *tiers.long_python, *tiers.samples]:
         file, _, test = entry.partition("::")
         defined = _tests_in(root / "python/tests" / file)
-        if not defined or (test and test.partition("[")[0] not in defined):
+        if not defined or (test and _function_of(test) not in defined):
             yield f"no test is named {entry}"
 
 

@@ -66,7 +66,10 @@ def pytest_collection_modifyitems(config, items):
     """Selects a tier. Runs the files that use `cluster` last, because its nodes also take CPU time while they are idle."""
     if tier := config.getoption("--tier", None):
         lists = tiers.read()
-        items[:] = [item for item in items if lists.of_python(f"{item.path.relative_to(TESTS)}::{item.nodeid.partition('::')[2]}") == tier]
+        names = [f"{item.path.relative_to(TESTS)}::{item.nodeid.partition('::')[2]}" for item in items]
+        if missing := lists.missing_samples(names):
+            raise pytest.UsageError(f"tests/tiers.toml: no case is named {missing}")
+        items[:] = [item for item, name in zip(items, names) if lists.of_python(name) == tier]
     late = {item.path for item in items if "cluster" in item.fixturenames}
     items.sort(key=lambda item: (item.path in late, item.path.name not in LONG_FILES))
 

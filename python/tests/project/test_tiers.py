@@ -12,6 +12,7 @@ LISTS = tiers.Tiers(
     core_python=["test_a.py", "test_b.py::test_one"],
     long_rust=["cluster slow::*"],
     long_python=["test_a.py::test_matrix[large]"],
+    samples=["test_b.py::test_renamed[2]"],
     not_tests=["cluster child"],
     elsewhere={"test-other": ["tests/other/check_*.py"]},
 )
@@ -30,11 +31,19 @@ def write(root, files):
         ("test_a.py::test_matrix[large]", "long"),
         ("test_b.py::test_one[1]", "core"),
         ("test_b.py::test_one_more", "gate"),
+        ("test_b.py::test_renamed[1]", "long"),
+        ("test_b.py::test_renamed[2]", "gate"),
+        ("test_b.py::test_renamed_too[1]", "gate"),
         ("test_c.py::test_one", "gate"),
     ],
 )
 def test_an_entry_names_whole_functions_and_cases(test, tier):
     assert LISTS.of_python(test) == tier
+
+
+def test_a_sample_that_is_no_case_of_its_function_is_found():
+    assert LISTS.missing_samples(["test_b.py::test_renamed[1]"]) == ["test_b.py::test_renamed[2]"]
+    assert LISTS.missing_samples(["test_b.py::test_renamed[2]"]) == LISTS.missing_samples([]) == []
 
 
 def test_a_rust_test_is_in_exactly_one_tier():
