@@ -23,9 +23,9 @@ const VERSION_LOCAL_STATE: u32 = 4;
 /// With file names that are partly random, which earlier readers would take for corruption.
 const VERSION_UNIQUE_NAMES: u32 = 5;
 /// Of a release, which earlier builds would prune.
-const VERSION_RELEASE: u32 = 6;
+const VERSION: u32 = 6;
 /// For messages.
-pub(super) const VERSION_READ: u32 = VERSION_RELEASE;
+pub(super) const VERSION_READ: u32 = VERSION;
 
 #[derive(Serialize, Deserialize)]
 struct Envelope<'a> {
@@ -70,7 +70,7 @@ pub fn encode(content: &Content) -> Result<Vec<u8>, ManifestError> {
     let version = if is_newest { VERSION_LOCAL_STATE } else { version };
     let version =
         if content.cluster_version >= CLUSTER_VERSION_SAFE_DEFAULTS { VERSION_UNIQUE_NAMES } else { version };
-    let version = if content.release.is_some() { VERSION_RELEASE } else { version };
+    let version = if content.release.is_some() { VERSION } else { version };
     let text = serde_json::to_string(content).map_err(|error| malformed(&error))?;
     let checksum = FileHash::of(text.as_bytes()).to_string();
     let content = RawValue::from_string(text).map_err(|error| malformed(&error))?;
