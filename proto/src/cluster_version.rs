@@ -16,6 +16,8 @@ pub const CLUSTER_VERSION_HISTORIES: u32 = 16;
 pub const CLUSTER_VERSION_TEXT_KEY: u32 = 16;
 /// The cluster version that adds forgotten ids, releases, and the marks between a job's direct writes.
 pub const CLUSTER_VERSION_RELEASES: u32 = 16;
+/// The cluster version from which shards reduce rows for a client.
+pub const CLUSTER_VERSION_SUMMARIES: u32 = 16;
 
 /// The cluster version that adds admission, eviction and dense tensors.
 pub const CLUSTER_VERSION_ROW_RULES: u32 = 1;

@@ -31,6 +31,7 @@ pub mod slots;
 pub mod state_table;
 pub mod step_entry;
 pub mod stream;
+pub mod summary;
 pub mod tensor;
 pub mod top_k;
 

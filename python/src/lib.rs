@@ -45,6 +45,7 @@ mod sealing;
 mod statistics;
 mod streams;
 mod sum_plans;
+mod summary;
 mod table_handle;
 mod tensor_handle;
 mod timeouts;
@@ -59,6 +60,8 @@ fn _evershard(module: &Bound<'_, PyModule>) -> PyResult<()> {
     allocator::configure();
     module.add("__version__", env!("CARGO_PKG_VERSION"))?;
     module.add_function(wrap_pyfunction!(top_k::top_k, module)?)?;
+    module.add_function(wrap_pyfunction!(summary::summarize, module)?)?;
+    module.add_function(wrap_pyfunction!(scan::scan_usage, module)?)?;
     module.add_function(wrap_pyfunction!(runs::shared_table, module)?)?;
     module.add_function(wrap_pyfunction!(rewriting::draft_name, module)?)?;
     module.add_function(wrap_pyfunction!(rewriting::copy_rows, module)?)?;

@@ -4,16 +4,23 @@
 
 use std::sync::{Mutex, PoisonError};
 
-use evershard::{ScanPiece, TableScan};
+use evershard::{ScanOptions, ScanPiece, TableScan};
 use numpy::PyArray1;
 use pyo3::prelude::*;
 
 use crate::errors::{InvalidArgument, exception};
 use crate::process_bound::ProcessBound;
 use crate::runtime::wait;
+use crate::table_handle::TableHandle;
 
 /// Ids and values.
 type Piece<'py> = (Bound<'py, PyArray1<u64>>, Bound<'py, PyArray1<f32>>);
+
+/// Begins to read the ids and the usage of a table's rows from the leaders. The pieces have no values.
+#[pyfunction(name = "_scan_usage")]
+pub(crate) fn scan_usage(table: &TableHandle) -> PyResult<ScanHandle> {
+    Ok(ScanHandle::new(table.table()?.scan(ScanOptions::default()).with_usage().without_weights()))
+}
 
 /// A scan of one connection.
 #[pyclass(frozen, module = "evershard._evershard")]

@@ -202,6 +202,7 @@ async fn a_reader_cannot_write_inside_its_stream() {
         (Request::PullMany(Default::default()), true),
         (Request::Scan(Default::default()), true),
         (Request::Size(Default::default()), true),
+        (Request::Summary(Default::default()), true),
         (Request::Push(push), false),
         (Request::PushPull(Default::default()), false),
         (Request::Contribute(Default::default()), false),

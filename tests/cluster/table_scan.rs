@@ -8,7 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use crate::support::metrics::metric;
 use crate::support::trainer::{Table, Trainer};
 use crate::support::{Cluster, Options};
-use evershard::{Absent, Consistency, PullOptions, ScanOptions, definition};
+use evershard::{Absent, Consistency, PullOptions, ScanOptions, Summary, definition};
+use evershard_proto::v1::Statistic;
 
 const DIM: usize = 4;
 const ROWS: u64 = 30_000;
@@ -40,6 +41,27 @@ async fn scan(table: &Table, options: ScanOptions) -> BTreeMap<u64, f32> {
         }
     }
     rows
+}
+
+/// The reads that leave the weights on the servers. Rows that were removed read as zeros.
+async fn check_without_weights(table: &Table, ids: &[u64], expected: &BTreeMap<u64, f32>) {
+    let mut pieces = table.table.scan(ScanOptions::default()).with_usage().without_weights();
+    let mut listed = Vec::new();
+    while let Some(piece) = pieces.next_piece().await.unwrap() {
+        assert_eq!((piece.values.len(), piece.usage.len()), (0, piece.ids.len()));
+        listed.extend(piece.ids);
+    }
+    listed.sort_unstable();
+    assert!(listed.iter().eq(expected.keys()));
+
+    // Enough for several requests to each shard.
+    let ids = ids.repeat(8);
+    let sums = async |by_row| {
+        table.table.summarize(&ids, Summary { statistic: Statistic::Sum, by_row }).await.unwrap().unwrap()
+    };
+    let sum_of = |id| DIM as f64 * expected.get(id).map_or(0.0, |value| f64::from(*value));
+    assert!(ids.iter().map(sum_of).eq(sums(true).await));
+    assert_eq!(sums(false).await.iter().sum::<f64>(), ids.iter().map(sum_of).sum::<f64>());
 }
 
 fn all_of(consistency: Consistency) -> ScanOptions {
@@ -92,6 +114,7 @@ async fn every_row_comes_once_from_leaders_and_followers_through_failover() {
             let victim = cluster.leader_of(shard).await;
             cluster.kill(victim);
             killed = Some(victim);
+            check_without_weights(&table, &ids, &expected).await;
         }
     }
     assert_eq!(found, expected);
@@ -105,6 +128,7 @@ async fn every_row_comes_once_from_leaders_and_followers_through_failover() {
     cluster.wait_ready().await;
     assert_eq!(scan(&table, ScanOptions::default()).await, expected);
     assert_eq!(table.table.size(ScanOptions::default()).await.unwrap(), count);
+    check_without_weights(&table, &ids, &expected).await;
     table.table.clear().await.unwrap();
     assert!(scan(&table, ScanOptions::default()).await.is_empty());
     assert_eq!(table.table.size(ScanOptions::default()).await.unwrap(), 0);

@@ -9,6 +9,8 @@ from torch.nn import functional
 
 import evershard as es
 import evershard.torch as est
+from evershard import _summaries
+from evershard._torch.grad import pieces
 
 ROWS, DIM, LIMIT = 300, 8, 4000
 GENERATOR = torch.Generator().manual_seed(0)
@@ -42,6 +44,11 @@ REFUSED = """
 w.clone(); w.T @ w; w.median(); w.softmax(0); w.argmax(); torch.linalg.norm(w, 2); w.abs().numpy(); w.topk(8)
 w.abs().clamp_(0, 1); w[1:].copy_(2 * w[:-1]); torch.where(w); w[each > 0] = 0; F.normalize(w, dim=0)
 """
+SUMMARIES = """
+w.norm(dim=1); w.norm(2, -1, True); w.T.norm(dim=0, keepdim=True); w.norm(); torch.linalg.vector_norm(w, dim=0)
+w.sum(); w.sum(1); w.mean(0); w.mean(1); w[1::2].mean(); w.T.mean(1, True); w.min(); w.max(); w.amin(0); w.amax(1)
+w.isnan().any(); torch.isfinite(w).all(1); w.T.isinf().sum()
+"""
 
 
 def cases(text):
@@ -62,6 +69,44 @@ def test_reads_give_the_results_of_pytorch_in_bounded_pulls(pair, small, monkeyp
         assert type(found) is type(expected), text
         torch.testing.assert_close(found, expected, atol=1e-4, rtol=2e-4, msg=lambda error: f"{text}: {error}")  # noqa: B023
     assert 4 * DIM * max(sizes) <= LIMIT
+
+
+@pytest.mark.parametrize("kind", ["uploaded", "unwritten", "zero padding", "16 bits"])
+def test_the_servers_reduce_rows_to_the_bits_that_pulls_give(small, name, monkeypatch, kind):
+    if kind in ("zero padding", "16 bits"):
+        table = small.create_table(name, DIM, es.SGD(lr=0.1), dtype="bfloat16" if kind == "16 bits" else "float32")
+        module = est.Embedding(ROWS, DIM, table=table, padding_idx=5)
+        table.assign(range(ROWS), 1 + torch.rand(ROWS, DIM))
+        est.Optimizer(module)
+        module.weight_handle.max_bytes = LIMIT
+    else:
+        plain = nn.Embedding(ROWS, DIM, device="meta" if kind == "unwritten" else "cpu")
+        module = est.convert(plain, small, es.SGD(lr=0.1), name=name, max_pull_bytes=LIMIT)
+    local = module(torch.arange(ROWS)).detach()
+    sizes, pull = [], es.Cluster.pull_many
+    monkeypatch.setattr(es.Cluster, "pull_many", lambda own, asked: sizes.append(len(asked[0][1])) or pull(own, asked))
+    monkeypatch.setattr(pieces, "_SUMMARY_IDS", 128)
+    found = {text: eval(text, NAMES, {"w": module.weight}) for text in cases(SUMMARIES)}
+    assert max(sizes) == 2
+    # The servers answer only for the first rows.
+    of_rows = _summaries.of_rows
+    monkeypatch.setattr(_summaries, "of_rows", lambda *args: None if args[1][0] > 5 else of_rows(*args))
+    for text, result in found.items():
+        torch.testing.assert_close(result, eval(text, NAMES, {"w": local}), atol=1e-4, rtol=1e-5, msg=text)
+        assert torch.equal(result, eval(text, NAMES, {"w": module.weight})), text
+
+
+@pytest.mark.parametrize("value", [float("nan"), float("-inf")])
+def test_a_value_that_is_not_finite_is_found(pair, monkeypatch, value):
+    """The servers store none, but a run may hold one until its commit."""
+    module, plain = pair
+    plain.weight.data[200, 3] = value
+    source = type(module.weight.source)
+    monkeypatch.setattr(source, "read_piece", lambda _, ids: plain.weight.data[ids.astype(int)])
+    monkeypatch.setattr(source, "summarize", lambda own, ids, summary: summary.of_piece(own.read_piece(ids).numpy()))
+    for text in cases(SUMMARIES):
+        found, expected = (eval(text, NAMES, {"w": one.weight}) for one in pair)
+        torch.testing.assert_close(found, expected, atol=1e-4, rtol=1e-5, equal_nan=True, msg=text)
 
 
 @torch.no_grad()
@@ -110,14 +155,27 @@ def test_a_result_that_was_not_stored_never_shows_later_rows(pair, change):
 
 
 @pytest.mark.parametrize("resident", [True, False])
-def test_a_reduction_directly_after_the_step_sees_it(small, name, resident):
+def test_a_reduction_in_a_run_sees_each_step_and_write(small, name, resident):
     plain = nn.Embedding(ROWS, DIM)
     optimizer = torch.optim.SGD(plain.parameters(), lr=0.1)
     options = {"convert": {"max_pull_bytes": LIMIT}, "resident": resident, "harmless": ["*"]}
+
+    def compare():
+        torch.testing.assert_close(run.module.weight.norm(dim=1), plain.weight.norm(dim=1))
+        torch.testing.assert_close(run.module.weight.mean(0), plain.weight.mean(0))
+
+    def write(ids, value):
+        run.module.weight.data[ids] = plain.weight.data[ids] = value
+        compare()
+
     with est.Run(small, name, copy.deepcopy(plain), es.SGD(lr=0.1), **options) as run:
         for ids in run.batches(torch.arange(ROWS).view(-1, 3).T):
+            compare()
+            write(ids[:5], 1)
             for model, one in ((run.model, run.optimizer), (plain, optimizer)):
                 one.zero_grad()
                 model(ids).square().sum().backward()
                 one.step()
-            torch.testing.assert_close(run.module.weight.norm(dim=1), plain.weight.norm(dim=1))
+            compare()
+            write(ids[5:9], -2)
+        compare()

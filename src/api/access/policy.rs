@@ -100,7 +100,13 @@ pub(crate) fn of_page(path: &str) -> Need {
 pub(crate) fn of_exchange(request: &ExchangeRequest) -> Need {
     let reads = matches!(
         request.request,
-        Some(Request::Pull(_) | Request::PullMany(_) | Request::Scan(_) | Request::Size(_))
+        Some(
+            Request::Pull(_)
+                | Request::PullMany(_)
+                | Request::Scan(_)
+                | Request::Size(_)
+                | Request::Summary(_)
+        )
     );
     Need::Token(if reads { Role::Read } else { Role::Train })
 }

@@ -37,7 +37,7 @@ use super::parameter::ParameterHandler;
 use super::push_order::PushOrder;
 use super::replies::{Held, Permits, Replies, replies};
 use super::step::StepHandler;
-use super::{RequestError, hold, scan};
+use super::{RequestError, hold, scan, summary};
 use crate::access::Turn;
 
 /// Larger pulls of one stream are read in parallel.
@@ -220,6 +220,12 @@ pub(super) fn serve(
                         send(&replies, id, scan::size(&handler, size).await.map(Reply::Size), permits).await;
                     });
                 }
+                Some(Request::Summary(request)) => {
+                    answers.spawn(async move {
+                        let reply = summary::summarize(&handler, request).await;
+                        send(&replies, id, reply.map(Reply::Summary), permits).await;
+                    });
+                }
                 None => {
                     let what = "unknown exchange request: the client may be newer than this server";
                     let error = RequestError::new(ErrorKind::Invalid, what);
@@ -263,7 +269,7 @@ fn reply_bytes(handler: &ParameterHandler, request: &ExchangeRequest) -> usize {
         Some(Request::PushPull(both)) => {
             both.pull.as_ref().map_or(0, |pull| handler.puller.reply_bytes(pull))
         }
-        Some(Request::Scan(_) | Request::CopyRows(_)) => PULL_REPLY_BYTES_MAX,
+        Some(Request::Scan(_) | Request::CopyRows(_) | Request::Summary(_)) => PULL_REPLY_BYTES_MAX,
         Some(
             Request::Push(_)
             | Request::Contribute(_)

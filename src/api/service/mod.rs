@@ -44,6 +44,7 @@ mod span_parts;
 mod status;
 mod step;
 mod stream;
+mod summary;
 mod summed;
 #[cfg(test)]
 mod unapplied;

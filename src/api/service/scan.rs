@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use evershard_proto::limits::PULL_REPLY_BYTES_MAX;
 use evershard_proto::v1::{ErrorKind, ScanReply, ScanRequest, SizeReply, SizeRequest};
+use evershard_shard::read::Parts;
 
 use super::consistency::ReadTerms;
 use super::parameter::ParameterHandler;
@@ -26,6 +27,7 @@ pub(super) async fn scan(
         from_key,
         rows_max,
         want_usage,
+        skip_weights,
     } = request;
     let replica = handler.replicas.shard(group)?;
     let terms = ReadTerms::new(group, consistency, max_staleness_ms, min_index)?;
@@ -33,7 +35,8 @@ pub(super) async fn scan(
     let room = handler.budget.admit_cold(PULL_REPLY_BYTES_MAX, group)?;
     let scanning = Arc::clone(&replica);
     let step = want_usage.then(|| replica.machine.table_step(table));
-    let scan = move || scanning.reader.scan_with_usage(table, from_key, rows_max, step);
+    let parts = if skip_weights { Parts::Notes } else { Parts::All };
+    let scan = move || scanning.reader.scan_with_usage(table, from_key, rows_max, step, parts);
     let piece = handler.cold_pool.run_in(room, scan).await;
     let piece = piece.map_err(|e| ReadPoolError::in_group(e, group))?.map_err(|e| read_error(group, &e))?;
     handler.consistency.after_read(&replica, &terms, piece.index)?;

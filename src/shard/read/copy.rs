@@ -7,7 +7,7 @@ use evershard_proto::load_body::{LoadBody, LoadBodyBuilder, LoadShape};
 use evershard_proto::v1::CopyRowsRequest;
 use evershard_storage::table::{RowHeader, RowRef, RowShape};
 
-use super::{ReadError, Reader};
+use super::{Parts, ReadError, Reader};
 use crate::state::Fetched;
 
 /// The floats of a piece, in the wider of the two tables.
@@ -71,7 +71,8 @@ impl Reader {
         };
         let shape = target.shape();
         let rows_max = (PIECE_FLOATS / shape.floats().max(source.shape().floats())).clamp(1, PIECE_ROWS_MAX);
-        let (index, next_key) = self.records(source, request.first_key..=request.last_key, rows_max, take)?;
+        let (index, next_key) =
+            self.records(source, request.first_key..=request.last_key, rows_max, Parts::All, take)?;
         keys.sort_unstable();
         let next_key = next_key.filter(|key| *key <= request.last_key);
         Ok(CopiedPiece { index, next_key, unfit, table: target.number(), shape, keys, records })

@@ -14,6 +14,7 @@ mod ranking;
 mod reader;
 mod records;
 mod search;
+mod summary;
 mod table_scan;
 
 pub use copy::CopiedPiece;
@@ -21,5 +22,6 @@ pub use error::ReadError;
 pub use marks::Marks;
 pub use reader::{ColdPull, PullInfo, Reader};
 pub use search::Search;
+pub use table_scan::Parts;
 
 pub(crate) use crate::state::Digest;

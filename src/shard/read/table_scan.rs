@@ -26,6 +26,31 @@ const LOOKS_PER_ROW: usize = 16;
 /// Unflushed rows are prefetched this many before they are copied.
 const AHEAD: usize = 8;
 
+/// What a scan reads of each row, besides its header.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Parts {
+    All,
+    /// Neither the weights nor the optimizer's state.
+    Notes,
+}
+
+impl Parts {
+    fn shape(self, whole: RowShape) -> RowShape {
+        match self {
+            Parts::All => whole,
+            Parts::Notes => RowShape { dim: 0, state: 0, ..whole },
+        }
+    }
+
+    /// Their floats, among those that the disk has of a record.
+    fn of(self, stored: &[f32], whole: RowShape) -> &[f32] {
+        match self {
+            Parts::All => stored,
+            Parts::Notes => &stored[stored.len().saturating_sub(whole.notes as usize)..],
+        }
+    }
+}
+
 /// A piece of a table.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TablePiece {
@@ -48,7 +73,7 @@ impl Reader {
     /// # Errors
     /// [`ReadError`].
     pub fn scan(&self, table: u32, from_key: u64, rows_max: u32) -> Result<TablePiece, ReadError> {
-        self.scan_with_usage(table, from_key, rows_max, None)
+        self.scan_with_usage(table, from_key, rows_max, None, Parts::All)
     }
 
     /// The same. Given the table's `step`, the piece has the usage of its rows.
@@ -61,9 +86,11 @@ impl Reader {
         from_key: u64,
         rows_max: u32,
         step: Option<u64>,
+        parts: Parts,
     ) -> Result<TablePiece, ReadError> {
         let schema = self.check(table, &[])?;
-        let row_bytes = 8 + schema.dim() as usize * 4 + step.map_or(0, |_| USAGE_BYTES);
+        let dim = if parts == Parts::All { schema.dim() as usize } else { 0 };
+        let row_bytes = 8 + dim * 4 + step.map_or(0, |_| USAGE_BYTES);
         let fits = (PULL_REPLY_BYTES_MAX / row_bytes).max(1);
         let rows_max = if rows_max == 0 { fits } else { fits.min(rows_max as usize) };
         let mut piece = TablePiece::default();
@@ -81,10 +108,9 @@ impl Reader {
             }
             true
         };
-        (piece.index, piece.next_key) = self.records(&schema, from_key..=u64::MAX, rows_max, take)?;
-        if schema.precision().is_half() {
-            piece.rows =
-                Bytes::from(schema.precision().widen_rows(&piece.rows, schema.dim() as usize)).into();
+        (piece.index, piece.next_key) = self.records(&schema, from_key..=u64::MAX, rows_max, parts, take)?;
+        if schema.precision().is_half() && parts == Parts::All {
+            piece.rows = Bytes::from(schema.precision().widen_rows(&piece.rows, dim)).into();
         }
         Ok(piece)
     }
@@ -96,6 +122,7 @@ impl Reader {
         schema: &TableSchema,
         keys: RangeInclusive<u64>,
         rows_max: usize,
+        parts: Parts,
         mut take: impl FnMut(u64, RowRef<'_>) -> bool,
     ) -> Result<(u64, Option<u64>), ReadError> {
         let (number, shape) = (schema.number(), schema.shape());
@@ -112,16 +139,31 @@ impl Reader {
         drop(later);
         let mut unflushed = Fetched::default();
         for (position, slot) in slots.iter().enumerate() {
-            slots.get(position + AHEAD).inspect(|ahead| table.prefetch_at(**ahead));
-            table.row_at(*slot).inspect(|(_, row)| unflushed.push(position, row.header(), row.stored()));
+            if let Some(ahead) = slots.get(position + AHEAD) {
+                match parts {
+                    Parts::All => table.prefetch_at(*ahead),
+                    Parts::Notes => table.prefetch_start_at(*ahead, 0),
+                }
+            }
+            if let Some((_, row)) = table.row_at(*slot) {
+                unflushed.push(position, row.header(), parts.of(row.stored(), shape));
+            }
         }
         let expired_below = table.expired_below;
         let take = |key, row: RowRef<'_>| {
             !row.is_tombstone() && !schema.rules().is_expired(row.notes(), expired_below) && take(key, row)
         };
         let looks_left = rows_max.saturating_mul(LOOKS_PER_ROW);
-        let mut merge =
-            Merge { keys, unflushed, merged: 0, shape, take, rows_left: rows_max, looks_left, next_key: end };
+        let mut merge = Merge {
+            keys,
+            unflushed,
+            merged: 0,
+            shape: parts.shape(shape),
+            take,
+            rows_left: rows_max,
+            looks_left,
+            next_key: end,
+        };
         let mut misfit = None;
         let scanned = self.rows.store().scan_table(
             (number, from_key),
@@ -135,7 +177,7 @@ impl Reader {
                     misfit = Some((key, floats.len()));
                     return ControlFlow::Break(());
                 }
-                merge.store_row(key, header, floor, floats)
+                merge.store_row(key, header, floor, parts.of(floats, shape))
             },
         );
         let scanned = scanned.map_err(|source| self.rows.store_error(source)).and(match misfit {

@@ -101,6 +101,7 @@ mod step_marks;
 pub mod step_rates;
 #[doc(hidden)]
 pub mod streams;
+mod summary;
 mod table;
 mod tensor;
 mod tie;
@@ -134,6 +135,8 @@ pub use pull::{Absent, PullInfo, PullOptions};
 pub use push::{PushHandle, PushOptions, PushReceipt};
 pub use scan::{RowUsage, ScanOptions, ScanPiece, TableScan};
 pub use stats::StatsSnapshot;
+#[doc(hidden)]
+pub use summary::Summary;
 pub use table::Table;
 pub use tensor::{Tensor, TensorVersion};
 pub use top_k::TopKOptions;

@@ -88,6 +88,7 @@ pub struct TableScan {
     /// A piece was given away.
     has_begun: bool,
     want_usage: bool,
+    skip_weights: bool,
 }
 
 impl TableScan {
@@ -103,6 +104,7 @@ impl TableScan {
             index: 0,
             has_begun: false,
             want_usage: false,
+            skip_weights: false,
         }
     }
 
@@ -110,6 +112,12 @@ impl TableScan {
     #[must_use]
     pub fn with_usage(self) -> Self {
         TableScan { want_usage: true, ..self }
+    }
+
+    /// Leaves [`ScanPiece::values`] empty, which is much faster.
+    #[must_use]
+    pub fn without_weights(self) -> Self {
+        TableScan { skip_weights: true, ..self }
     }
 
     /// Returns the next piece, or `None` at the end. After an error, call it again to resume from the same
@@ -162,6 +170,7 @@ impl TableScan {
                     from_key,
                     rows_max,
                     want_usage: self.want_usage,
+                    skip_weights: self.skip_weights,
                 })
             };
             let asked = call.ask(&self.source.inner, under, |reply| self.take(group, reply)).await;
@@ -198,7 +207,9 @@ impl TableScan {
     fn take(&self, group: u64, reply: Reply) -> Result<(ScanReply, ScanPiece), String> {
         let Reply::Scan(reply) = reply else { return Err("the reply does not match the request".into()) };
         let count = reply.keys.len() / 8;
-        if !reply.keys.len().is_multiple_of(8) || reply.rows.len() != count * self.dim * 4 {
+        // A server of cluster version 15 sends the weights in any case.
+        let (rows, dim) = if self.skip_weights { (&[][..], 0) } else { (&reply.rows[..], self.dim) };
+        if !reply.keys.len().is_multiple_of(8) || rows.len() != count * dim * 4 {
             return Err(format!("{} bytes of rows for {} of keys", reply.rows.len(), reply.keys.len()));
         }
         let mut crc32 = crc32fast::Hasher::new();
@@ -213,7 +224,7 @@ impl TableScan {
         }
         let (keys, _) = reply.keys.as_chunks::<8>();
         let ids = keys.iter().map(|key| id_of(self.table, u64::from_le_bytes(*key))).collect();
-        let (floats, _) = reply.rows.as_chunks::<4>();
+        let (floats, _) = rows.as_chunks::<4>();
         let values = floats.iter().map(|raw| f32::from_le_bytes(*raw)).collect();
         if self.want_usage && reply.usage.len() != count * USAGE_BYTES {
             return Err("the server does not report the usage of rows: upgrade it".into());

@@ -279,6 +279,16 @@ impl Table {
         self.with_number(|_| crate::top_k::search(&self.bound, queries, k, options)).await
     }
 
+    /// Reduces the rows that a pull of `ids` would return, on the leaders. Returns a value for each id, or `dim` values for
+    /// each of several parts of the ids, which the caller merges. `None` if the cluster's version is too low.
+    ///
+    /// # Errors
+    /// As [`Table::pull`].
+    #[doc(hidden)]
+    pub async fn summarize(&self, ids: &[u64], summary: crate::Summary) -> Result<Option<Vec<f64>>, Error> {
+        self.with_number(|_| crate::summary::summarize(&self.bound, ids, summary)).await
+    }
+
     /// Pushes `ids.len() x dim` gradients, summing those of repeated ids. Returns after a quorum has logged
     /// them and they have been applied exactly once.
     ///

@@ -22,5 +22,6 @@ from evershard._torch.grad.member import NO_CONTEXT, GradientSource, Member, Tab
 from evershard._torch.grad.pieces import InPieces
 from evershard._torch.grad.push import push
 from evershard._torch.grad.remote import MAX_PULL_BYTES, REMEDY, Remote, Source, View, find
+from evershard._torch.grad.row_summaries import Summary
 from evershard._torch.grad.sharded import ShardedRanks, summary
 from evershard._torch.grad.step_guard import StepGuard

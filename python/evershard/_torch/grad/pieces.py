@@ -4,6 +4,7 @@
   `Computed`, whose rows are computed when a later operation reads them, as in ``weight.abs().max()``.
 * A reduction across the rows merges the results of the pieces.
 * An operation in place writes each piece.
+* The servers compute sums, norms and extremes of a table's own rows, and tell whether all are finite.
 
 No result takes a gradient, because that would have a row for every id.
 """
@@ -17,19 +18,30 @@ from typing import NamedTuple, NoReturn
 import numpy as np
 import torch
 
-from evershard._torch.grad import row_operations, row_reductions
+from evershard._torch.grad import row_operations, row_reductions, row_summaries
 from evershard._torch.grad.remote import Remote, Source, find, replace, rows_spanned, view_of
 from evershard._torch.grad.row_operations import Operation
+from evershard._torch.grad.row_summaries import Summary, Values
 from evershard.errors import TooLarge
 
 #: A piece of a table fits into a processor's cache. Its scores against many queries may be larger.
 _TABLE_VALUES, _RESULT_VALUES = 1 << 20, 1 << 24
+#: How many ids one call lets the servers reduce.
+_SUMMARY_IDS = 1 << 18
+_TESTS_OF_FINITENESS = ("isfinite", "isinf", "isnan", "isneginf", "isposinf")
 #: A table, and the rows of it from which a tensor's are computed: the first id, and the distance between ids.
 Origin = tuple["InPieces", int, int]
 
 
 class InPieces(Source):
     """A source whose operations may run in pieces."""
+
+    #: Whether it has `summarize`.
+    has_summaries = False
+
+    def summarize(self, ids: np.ndarray, summary: Summary) -> Values | None:
+        """As ``summary.of_piece`` of these rows, possibly with more rows to merge. None if they must be read."""
+        raise NotImplementedError
 
     def version(self) -> object:
         """Changes when this process changes the rows."""
@@ -64,6 +76,8 @@ class _Rows(NamedTuple):
     stride: Sequence[int]
     #: Within a row.
     offset: int
+    #: Whether the operation gives the same for zeros, so that nothing must be read.
+    is_blank: bool = False
 
     @classmethod
     def of(cls, remote: Remote) -> _Rows | None:
@@ -76,12 +90,29 @@ class _Rows(NamedTuple):
             return None
         return cls(source, axis, offset // width, stride[axis] // width, size, stride, offset % width)
 
+    @property
+    def has_summaries(self) -> bool:
+        """Whether it is a matrix of whole rows, with the values that the servers have."""
+        source, across = self.source, -3 - self.axis
+        is_whole = len(self.size) == 2 and (self.size[across], self.stride[across]) == (source.width, 1)
+        return is_whole and source.has_summaries and source.like.dtype == torch.float32
+
+    def ids_at(self, places: np.ndarray) -> np.ndarray:
+        return (self.first + self.distance * places).astype(np.uint64)
+
     def read(self, places: np.ndarray) -> torch.Tensor:
-        rows = self.source.read_piece((self.first + self.distance * places).astype(np.uint64))
-        rows = rows.to(self.source.like).contiguous()
         size, stride = list(self.size), list(self.stride)
         size[self.axis], stride[self.axis] = len(places), self.source.width
+        if self.is_blank:
+            return self.source.like.new_zeros(size)
+        rows = self.source.read_piece(self.ids_at(places)).to(self.source.like).contiguous()
         return rows.as_strided(size, stride, rows.storage_offset() + self.offset)
+
+    def summaries(self, summary: Summary) -> Iterator[Values | None]:
+        """Those of the servers, for `_SUMMARY_IDS` rows each."""
+        count = self.size[self.axis]
+        for start in range(0, count, _SUMMARY_IDS):
+            yield self.source.summarize(self.ids_at(np.arange(start, min(start + _SUMMARY_IDS, count))), summary)
 
     def origins(self) -> list[Origin]:
         found = self.source.origins()
@@ -112,11 +143,11 @@ class _Call:
             if not isinstance(one, Remote):
                 self._copies[id(one)] = one.detach().clone()
 
-    def pieces(self, result_width: int = 0, rows_min: int = 16) -> Iterator[np.ndarray]:
+    def pieces(self, result_width: int = 0, rows_min: int = 16, first: int = 0) -> Iterator[np.ndarray]:
         table_width = max(table.width for one in self.large.values() for table, _, _ in one.origins())
         values = min(self.max_bytes // 4, _RESULT_VALUES)
         step = max(min(_TABLE_VALUES // table_width, values // max(self.widest, result_width)), rows_min)
-        return (np.arange(start, min(start + step, self.count)) for start in range(0, self.count, step))
+        return (np.arange(start, min(start + step, self.count)) for start in range(first, self.count, step))
 
     @torch.no_grad()
     def run(self, places: np.ndarray, first: torch.Tensor | None = None) -> object:
@@ -231,9 +262,44 @@ def _operate(func: Callable[..., object], name: str, args: tuple, kwargs: dict, 
     for rows in large.values():
         rows.source.require_current()
     call = _Call(func, (args, kwargs), operation, large)
+    if lead.has_summaries and remotes[0] is args[0] and not in_place:
+        if (summary := row_summaries.summary_of(name, operation, lead.axis)) is not None:
+            if not summary.by_row or 4 * call.count <= call.max_bytes:
+                return _summarize(call, summary)
+        elif name in _TESTS_OF_FINITENESS and _is_finite(call):
+            large[id(args[0])] = lead._replace(is_blank=True)
     if lead.axis in operation.dims:
         return NotImplemented if in_place or remotes[0] is not args[0] else _reduce(call, name)
     return _write(call, args[0]) if in_place else _map(call, name)
+
+
+def _summarize(call: _Call, summary: Summary) -> object:
+    rows = call.lead
+    sample = call.run(np.arange(2))
+    assert isinstance(sample, torch.Tensor)
+
+    def parts() -> Iterator[Values]:
+        done = 0
+        for part in rows.summaries(summary):
+            if part is None:
+                break
+            yield part
+            done += _SUMMARY_IDS
+        for places in call.pieces(first=done):
+            yield summary.of_piece(rows.source.read_piece(rows.ids_at(places)).numpy())
+
+    shape = list(sample.shape)
+    if summary.by_row:
+        shape[call.operation.result_axis(rows.axis, sample.dim() < call.operation.rank)] = call.count
+    result = torch.from_numpy(summary.result(parts(), call.count, rows.source.width))
+    return _like(sample, [result.reshape(shape).to(sample)], call)
+
+
+def _is_finite(call: _Call) -> bool:
+    """Whether the servers say that all values are. Finite values of float32 have a finite sum in float64."""
+    # It refuses a read at the wrong moment.
+    call.run(np.arange(2))
+    return all(part is not None and np.isfinite(part).all() for part in call.lead.summaries(Summary("sum")))
 
 
 def _map(call: _Call, name: str) -> object:

@@ -9,9 +9,10 @@ from typing import Any
 import numpy as np
 import torch
 
-from evershard import _items
+from evershard import _items, _summaries
+from evershard._step import residents
 from evershard._torch.device import Distinct
-from evershard._torch.grad import Handle, InPieces, Request, Source, refuse_stale_rows, rows_for, run
+from evershard._torch.grad import Handle, InPieces, Request, Source, Summary, refuse_stale_rows, rows_for, run
 from evershard._torch.layers.lookahead import discard_rows
 from evershard._torch.pull import has_result
 from evershard._torch.ranks import world_size
@@ -97,6 +98,8 @@ class _Weight(Source):
 class TableWeight(_Weight, InPieces):
     """The table of an embedding module."""
 
+    has_summaries = True
+
     def __init__(self, member: Any, handle: Handle):
         super().__init__(member, handle)
         _items.embeddings.add(self)
@@ -157,6 +160,19 @@ class TableWeight(_Weight, InPieces):
         if self.member.padding_idx is None or self.member.stores_padding():
             return rows
         return rows.masked_fill(torch.from_numpy(ids.view(np.int64) == self.member.padding_idx)[:, None], 0)
+
+    def summarize(self, ids: np.ndarray, summary: Summary) -> np.ndarray | None:
+        table, padding = self.table, self.member.padding_idx
+        # Only this process has the last step of a stepwise run, until it is committed.
+        if has_result(table) and residents.holding(table.cluster, table.name) is None:
+            return None
+        is_zeros = np.zeros(len(ids), bool) if padding is None or self.member.stores_padding() else ids == padding
+        asked = ids if summary.by_row else ids[~is_zeros]
+        if (values := _summaries.of_rows(table, asked, summary.statistic, summary.by_row)) is None:
+            return None
+        if summary.by_row:
+            return np.where(is_zeros, 0, values)
+        return np.concatenate([values, np.zeros((is_zeros.sum(), self.width))])
 
     def write_random(self, ids: np.ndarray, rows: torch.Tensor) -> None:
         self.write(ids, rows, is_initial=self.is_bounded and 2 * len(ids) > self.shape[0])

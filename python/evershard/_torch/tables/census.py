@@ -11,7 +11,7 @@ import itertools
 
 import numpy as np
 
-from evershard import _many_tables
+from evershard import _many_tables, _summaries
 from evershard._items import Items
 from evershard._torch.tables.counted_set import CountedSet
 from evershard.table import Table
@@ -130,9 +130,8 @@ class Census:
 
     def _scan(self) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
         parts = [(np.empty(0, np.uint64), np.empty(0, np.int64), np.empty(0, np.int64))]
-        for ids, _, usage in self.table.scan(usage=True):
-            is_item = self._are_items(ids.view(np.uint64))
-            stamps = np.zeros_like(usage.updates) if usage.last_step is None else usage.last_step
-            parts.append((ids.view(np.uint64)[is_item], usage.updates[is_item], stamps[is_item]))
+        for ids, counts, stamps in _summaries.usage(self.table):
+            is_item = self._are_items(ids)
+            parts.append((ids[is_item], counts[is_item], stamps[is_item]))
         ids, counts, stamps = map(np.concatenate, zip(*parts))
         return ids, counts, stamps

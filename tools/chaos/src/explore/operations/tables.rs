@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use evershard::{
-    CachedRows, Consistency, Error, ErrorKind, PullOptions, PushOptions, PushPart, ScanOptions, Table,
-    TopKOptions,
+    CachedRows, Consistency, Error, ErrorKind, PullOptions, PushOptions, PushPart, ScanOptions, Summary,
+    Table, TopKOptions,
 };
 use evershard_proto::key::mix64;
+use evershard_proto::v1::Statistic;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedMutexGuard;
@@ -288,6 +289,7 @@ pub(super) async fn check(world: &World, name: &str, reading: Reading) -> Outcom
         Handle::Sparse(table) => {
             if reading == Reading::Leader && name != Family::Bulk.name() {
                 let compared = check_cached(world, table).await.and(check_top_k(table).await);
+                let compared = compared.and(check_summary(table).await);
                 if !world.model.borrow().changed_since(name, from) {
                     compared?;
                 }
@@ -374,6 +376,24 @@ async fn check_top_k(table: &Table) -> Outcome {
             table.name(),
             format_args!("top-k found {:?}, not {expected:?}", found[0].ids),
         ));
+    }
+    Ok(())
+}
+
+/// The shards' highest weight of each row must be that of a plain pull, unless an entry was applied meanwhile.
+async fn check_summary(table: &Table) -> Outcome {
+    let ids = Vec::from_iter(0..SMALL_TABLE_ROWS);
+    let plain = async || {
+        let mut rows = vec![0.0; ids.len() * table.dim()];
+        table.pull_with(&ids, PullOptions::default(), &mut rows).await.map(|info| (info, rows))
+    };
+    let summary = table.summarize(&ids, Summary { statistic: Statistic::Max, by_row: true });
+    let (Ok(before), Ok(Some(found)), Ok(after)) = (plain().await, summary.await, plain().await) else {
+        return Ok(());
+    };
+    let highest = |row: &[f32]| f64::from(row.iter().copied().fold(f32::NEG_INFINITY, f32::max));
+    if before == after && !after.1.chunks(table.dim()).map(highest).eq(found) {
+        return Err(Stop::wrong(table.name(), "a summary differs from a plain pull"));
     }
     Ok(())
 }
