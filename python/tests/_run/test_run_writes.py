@@ -325,6 +325,21 @@ def test_unsafe_writes_are_refused(team):
                 shift(run.module, ids)
 
 
+def test_a_write_after_a_manual_commit_is_refused(team):
+    """A restart from that commit would continue with the next batch."""
+    with pytest.raises(es.InexactRestart, match="can lose that write"), open_run(team, commit="manual") as run:
+        run.after_step(lambda: shift(run.module, BATCHES[0]), every=2)
+        for at, ids in enumerate(run.batches(BATCHES)):
+            shift(run.module, ids)
+            run.model(ids).sum().backward()
+            run.optimizer.step()
+            shift(run.module, ids)
+            run.commit()
+            if at:
+                shift(run.module, ids)
+    assert at == 1
+
+
 def main(endpoints, namespace, home):
     """Only one rank has ids to write, and both have the same gradients."""
     rank = int(os.environ["RANK"])

@@ -26,8 +26,17 @@ from evershard.job import step_of
 from evershard.timing import OTHER, timed
 
 
+class ScriptLoops(Protocol):
+    """`Loops`, for a write to a weight."""
+
+    def check_write(self) -> None: ...
+
+
 class UncommittedWeights(Protocol):
     """Protects the weights that the script changes between two commits. See weights/weights.py."""
+
+    #: From the first loop until the run ends.
+    loops: ScriptLoops | None
 
     def before_tick(self) -> None:
         """The commit has passed its checks."""

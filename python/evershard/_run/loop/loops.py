@@ -80,13 +80,20 @@ class Loops:
         if self.error is not None:
             raise self.error
 
+    def check_write(self) -> None:
+        """Raises if a restart would neither have nor repeat a write to a weight at this point of the script."""
+        if self._manual is not None and self.open_loop is not None:
+            self._manual.check_write()
+
     def stop(self) -> None:
         with contextlib.suppress(ValueError):
             self._member.cluster._catalog.checkpoint_pauses.remove(self._pause)
         if self._loop is not None:
             self._loop.stop()
-        if self.started is not None and self.started.wrappers is not None:
-            self.started.wrappers.close()
+        if self.started is not None:
+            self.started.committer.weights.loops = None
+            if self.started.wrappers is not None:
+                self.started.wrappers.close()
 
     def between_loops(self, is_at_end_of_run: bool = False) -> Started:
         """Loads the state the first time, and ends a loop that was left without notice."""
@@ -246,6 +253,7 @@ class Loops:
     def _loaded(self) -> Started:
         if self.started is None:
             self.started = self._start()
+            self.started.committer.weights.loops = self
             self._member.cluster._catalog.checkpoint_pauses.append(self._pause)
         return self.started
 

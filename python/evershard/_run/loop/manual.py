@@ -33,6 +33,7 @@ class ManualChecks:
             self._has_excess |= loop.open_batches >= self._depth + self._largest
         if not batches and not is_last and loop.progress.open_steps:
             raise RuntimeError("the optimizer has stepped, so run.commit() must count the batches of that step, not 0")
+        self._at_commit = None
 
     def after_commit(self, batches: int) -> None:
         self._at_commit = self._loop.progress.scheduler_steps
@@ -47,6 +48,14 @@ class ManualChecks:
                 self._committer.commit_batches(self._loop, 0)
             cause = "has stepped a scheduler after run.commit(), where a restart can lose that step"
             self._differences.stop("values", cause, "call run.commit() last")
+
+    def check_write(self) -> None:
+        """While a batch is open, the write may belong to it. A trainer repeats what follows its commits."""
+        loop = self._loop
+        if self._at_commit is not None and not (loop.open_batches or loop.is_threaded or loop.progress.is_driven):
+            cause = "writes to an embedding's weight after run.commit(), where a restart can lose that write"
+            remedy = "call run.commit() last. Before a write that follows the loop, end it with run.commit(last=True)"
+            self._differences.stop("values", cause, remedy)
 
     def after_leaving(self, is_at_end_of_run: bool) -> None:
         """The script has gone on, and the loop is still open."""

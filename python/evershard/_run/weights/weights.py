@@ -16,6 +16,7 @@ from torch import nn
 
 from evershard._local_state.table import Note, Stored
 from evershard._local_state.tracker import Tracker
+from evershard._run.loop.commit import ScriptLoops
 from evershard._run.loop.progress import Progress
 from evershard._run.ranks.agreement import Agreement
 from evershard._run.stored import layers, saved, trailing_writes
@@ -52,6 +53,7 @@ class Weights(local_layers.Listener):
         #: Whether no other independent worker trains the same tables.
         self.is_exclusive = is_distributed or job.size == 1
         self.agreement: Agreement | None = None
+        self.loops: ScriptLoops | None = None
         #: The argument of `Run`.
         self.plain_files: bool | None = None
         self._has_layers = bool(layers.shapes_of(layers.state_of(model)))
@@ -316,6 +318,8 @@ class Weights(local_layers.Listener):
             if not self._awaits_model_change:
                 cause = "a loop with staleness= reads rows that lack steps: write outside it, or remove that option"
             raise RuntimeError(f"run {job.name!r} cannot write to table {table.name!r}, because {cause}")
+        if self.loops is not None:
+            self.loops.check_write()
         written = writes.of_all_ranks(self._optimizer, table, ids, rows)
         if not len(written.ids):
             return
