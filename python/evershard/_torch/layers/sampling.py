@@ -74,8 +74,7 @@ def frequencies(embedding: nn.Module, ids: torch.Tensor | ArrayLike) -> torch.Te
     module = _checked(embedding, "frequencies")
     flat, shape = ids_of(ids)
     rows = _rows_of(module)
-    _, counts, _ = rows.get(flat.view(np.uint64))
-    shares = (counts + 1.0) / max(_count_items(module, rows) + rows.total, 1)
+    shares = (rows.counts_of(flat.view(np.uint64)) + 1.0) / max(_count_items(module, rows) + rows.total, 1)
     device = ids.device if isinstance(ids, torch.Tensor) else "cpu"
     return torch.from_numpy(shares.astype(np.float32).reshape(shape)).to(device)
 

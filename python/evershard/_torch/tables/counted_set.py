@@ -29,17 +29,23 @@ class CountedSet:
 
     def get(self, ids: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
         """Whether each id is in the set, its count, and its stamp. The last two are 0 for other ids."""
-        buckets, slots, is_known = self._find(ids)
-        return is_known, self._counts[buckets, slots] * is_known, self._stamps[buckets, slots] * is_known
+        _, places, is_known = self._find(ids)
+        return is_known, self._counts.take(places) * is_known, self._stamps.take(places) * is_known
+
+    def counts_of(self, ids: np.ndarray) -> np.ndarray:
+        """As `get`, for only the counts."""
+        _, places, is_known = self._find(ids)
+        return np.asarray(self._counts.take(places) * is_known)
 
     def add(self, ids: np.ndarray, count: int, stamp: int) -> None:
         """Adds to the counts of distinct ids, which may be new. Like the servers' counts, they stop at a limit."""
-        buckets, slots, is_known = self._find(ids)
-        buckets, slots = buckets[is_known], slots[is_known]
-        added = np.minimum(count, _COUNT_MAX - self._counts[buckets, slots]).astype(np.uint32)
-        self._counts[buckets, slots] += added
-        self._stamps[buckets, slots] = stamp
-        np.add.at(self._totals, buckets, added.astype(np.int64))
+        buckets, places, is_known = self._find(ids)
+        places = places[is_known]
+        counts = self._counts.take(places)
+        added = np.minimum(count, _COUNT_MAX - counts).astype(np.uint32)
+        self._counts.put(places, counts + added)
+        self._stamps.put(places, stamp)
+        np.add.at(self._totals, buckets[is_known], added.astype(np.int64))
         if len(new := ids[~is_known]):
             self._insert(new, np.full(len(new), count), np.full(len(new), stamp))
         if self._size > _LOAD_MAX * len(self._fills):
@@ -48,10 +54,10 @@ class CountedSet:
 
     def remove(self, ids: np.ndarray) -> None:
         """They are distinct, and need not be in the set."""
-        buckets, slots, is_known = self._find(ids)
+        buckets, found, is_known = self._find(ids)
         changed, places = np.unique(buckets[is_known], return_inverse=True)
         is_kept = np.arange(self._ids.shape[1]) < self._fills[changed, None]
-        is_kept[places, slots[is_known]] = False
+        is_kept[places, found[is_known] % self._ids.shape[1]] = False
         self._totals[changed] = (self._counts[changed] * is_kept).sum(1, np.int64)
         self._fills[changed] = is_kept.sum(1)
         order = np.argsort(~is_kept, 1, kind="stable")
@@ -64,7 +70,7 @@ class CountedSet:
         lengths = self._totals if is_counted else self._fills
         ends = np.cumsum(lengths)
         buckets = np.searchsorted(ends, positions, "right")
-        ids = self._ids[buckets]
+        ids = self._ids.take(buckets, 0)
         order = np.argsort(_hashes(ids), 1)
         shares = order < self._fills[buckets, None]
         if is_counted:
@@ -86,10 +92,12 @@ class CountedSet:
         return (_hashes(ids) >> np.uint64(64 - self._bits)).astype(np.intp)
 
     def _find(self, ids: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+        """Each id's bucket, its place in the flattened arrays, and whether it is there."""
         buckets = self._buckets_of(ids)
         # A slot that is not used may have any id, but follows those that are.
-        slots = (self._ids[buckets] == ids[:, None]).argmax(1)
-        return buckets, slots, (self._ids[buckets, slots] == ids) & (slots < self._fills[buckets])
+        slots = (self._ids.take(buckets, 0) == ids[:, None]).argmax(1)
+        places = buckets * self._ids.shape[1] + slots
+        return buckets, places, (self._ids.take(places) == ids) & (slots < self._fills.take(buckets))
 
     def _insert(self, ids: np.ndarray, counts: np.ndarray, stamps: np.ndarray) -> None:
         buckets = self._buckets_of(ids)
