@@ -19,6 +19,8 @@ class TrailingRows(NamedTuple):
     @classmethod
     def merged(cls, parts: list[tuple[np.ndarray, np.ndarray]]) -> TrailingRows:
         """Of several rows for one id, the first counts."""
+        if len(parts) == 1 and (parts[0][0][1:] > parts[0][0][:-1]).all():
+            return cls(parts[0][0].copy(), parts[0][1].copy())
         ids, first = np.unique(np.concatenate([ids for ids, _ in parts]), return_index=True)
         return cls(ids, np.concatenate([rows for _, rows in parts])[first])
 
@@ -27,8 +29,9 @@ class TrailingRows(NamedTuple):
 
     def overwrite(self, ids: np.ndarray, rows: np.ndarray) -> None:
         """Changes the result of a read of these flat ids."""
-        is_trailing = self.has(ids)
-        rows.reshape(len(ids), self.rows.shape[1])[is_trailing] = self.rows[self._places(ids[is_trailing])]
+        places = self._places(ids)
+        is_trailing = self.ids[places] == ids
+        rows.reshape(len(ids), self.rows.shape[1])[is_trailing] = self.rows.take(places[is_trailing], 0)
 
     def _places(self, ids: np.ndarray) -> np.ndarray:
         return np.searchsorted(self.ids, ids) % len(self.ids)

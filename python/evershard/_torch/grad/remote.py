@@ -16,6 +16,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from evershard._evershard import Lookups
 from evershard._torch.compat import private
 from evershard._torch.compat.private import eager
 from evershard._torch.device import repeatable
@@ -52,6 +53,7 @@ _REFUSED = names(
 )
 _ASSIGNMENTS = names("__setitem__ __iadd__ __isub__ __imul__ __idiv__ __itruediv__ __ipow__")
 _BY_INDEX = names("index_select index_add_ index_copy_ index_fill_")
+_ONLY_READING = names("__getitem__ index_select")
 _RANDOM = names("normal_ uniform_ kaiming_uniform_")
 _ARRAYS = (torch.Tensor, np.ndarray)
 #: Distinct ids, and the position among them of each id of an operation.
@@ -335,7 +337,7 @@ def rows_spanned(remotes: list[Any]) -> tuple[int, int]:
 class _Pull:
     """The rows of one source during one operation."""
 
-    def __init__(self, remotes: list[Any], index: _Index | None):
+    def __init__(self, remotes: list[Any], index: _Index | None, may_change: bool):
         self.source: Source = remotes[0].source
         self.is_range = index is None
         self.ids = self._span(remotes) if index is None else index[0]
@@ -344,7 +346,7 @@ class _Pull:
         source, is_tracked = self.source, self.parent is not None
         self.stored = source.read(self.ids, is_tracked) if index is None else source.select(*index, is_tracked)
         self.values = self.stored.to(self.source.like)
-        self.before = self.values.detach().clone()
+        self.before = self.values.detach().clone() if may_change else None
 
     def _span(self, remotes: list[Any]) -> np.ndarray:
         if not self.source.is_table:
@@ -359,17 +361,22 @@ class _Pull:
         return values.as_strided(size, stride, offset - self.offset if all(size) else 0)
 
     def write_back(self, is_random: bool, is_target: bool) -> None:
+        if self.before is None:
+            return
         values = self.values.detach()
         # An id without a row may read as zeros, and still get a row of zeros.
-        writes_all = is_target and not self.source.is_bounded and len(self.ids) > 0
-        differs = None
+        writes_all = is_target and not self.source.is_bounded
+        changed = np.full(len(self.ids), writes_all)
         if writes_all or not torch.equal(values, self.before):
-            differs = (values != self.before) & ~(values.isnan() & self.before.isnan())
-        if differs is not None and (changed := differs.any(1).cpu() | writes_all).any():
-            # Values that did not change keep the precision that a narrow dtype hides.
-            rows = torch.where(differs.to(self.stored.device), values.to(self.stored), self.stored.detach())
+            differs = _differences(values, self.before)
+            changed |= differs.numpy().any(1) if differs.is_cpu else differs.any(1).cpu().numpy()
+            if values.dtype != self.stored.dtype:
+                # Values that did not change keep the precision that a narrow dtype hides.
+                values = torch.where(differs.to(self.stored.device), values.to(self.stored), self.stored.detach())
+        if changed.any():
+            rows = values.to(self.stored)
             write = self.source.write_random if is_random else self.source.write
-            write(self.ids[changed.numpy()], rows[changed])
+            write(self.ids[changed], rows if changed.all() else rows[torch.from_numpy(changed)])
         elif is_target:
             self.source.write_nothing()
 
@@ -392,6 +399,15 @@ class _Pull:
         return view_of(source, geometry, self.parent if result.requires_grad else None)
 
 
+def _differences(values: torch.Tensor, before: torch.Tensor) -> torch.Tensor:
+    """A NaN that stays is none. NumPy compares several times faster than PyTorch."""
+    if not (values.is_cpu and values.dtype is torch.float32):
+        return (values != before) & ~(values.isnan() & before.isnan())
+    new = values.numpy()
+    old = before.numpy()
+    return torch.from_numpy((new != old) & ~(np.isnan(new) & np.isnan(old)))
+
+
 def _with_values(func: Any, name: str, args: tuple, kwargs: dict) -> Any:
     remotes = list({id(remote): remote for remote in find((args, kwargs))}.values())
     if not remotes:
@@ -407,7 +423,8 @@ def _with_values(func: Any, name: str, args: tuple, kwargs: dict) -> Any:
     for remote in remotes:
         by_source.setdefault(id(remote.source), []).append(remote)
     targets = {id(target.source) for target in find((args[:1] if in_place else (), kwargs.get("out")))}
-    pulls = {key: _Pull(group, index if group[0] is table else None) for key, group in by_source.items()}
+    may_change = name not in _ONLY_READING or bool(targets)
+    pulls = {key: _Pull(group, index if group[0] is table else None, may_change) for key, group in by_source.items()}
     operands = {id(remote): pulls[id(remote.source)].operand(remote) for remote in remotes}
     args, kwargs = replace((args, kwargs), lambda remote: operands[id(remote)])
     result = (func if table is None else repeatable.REPLACEMENTS.get(func, func))(*args, **kwargs)
@@ -451,7 +468,7 @@ def _narrowed(name: str, args: tuple, kwargs: dict) -> tuple[Any, _Index | None,
         ids = np.where(ids < 0, ids + count, ids) if at == 1 else ids
         if ids.size and (ids.min() < 0 or ids.max() >= count):
             raise IndexError(f"index out of range for the {count} rows of {source.name}")
-    distinct, inverse = np.unique(ids, return_inverse=True)
+    ((distinct, inverse),) = Lookups.distinct([ids.reshape(-1).view(np.uint64)])
     places = torch.from_numpy(inverse.reshape(ids.shape)).to(source.like.device)
     if isinstance(index, torch.Tensor) and index.dtype == torch.int32:
         places = places.int()
