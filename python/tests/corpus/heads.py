@@ -47,8 +47,8 @@ HEADS = {
         log = open("output/steps", "w+", buffering=1)
         def at(step): print(step, file=log)
         def fault():
-            # This call waits until step 7 is durable, so that only step 8 is logged twice.
-            cluster.tables()
+            # This call commits step 7, so that only step 8 is logged twice.
+            run.module.table.size()
             os.kill(os.getpid(), 9)
     """,
     "sends_to_a_process": """

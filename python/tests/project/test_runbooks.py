@@ -51,8 +51,8 @@ def train(endpoints, host, steps, kill_at=None, name="ml", **options):
         with est.Run(cluster, name, model, es.SGD(lr=0.1), local=torch.optim.Adam, directory=host, **options) as run:
             for step in run.batches(range(steps)):
                 if step == kill_at:
-                    # This call waits until the previous step is durable.
-                    cluster.tables()
+                    # This call commits the previous step, and waits until that is durable.
+                    cluster.table(f"{name}.0").size()
                     os.kill(os.getpid(), signal.SIGKILL)
                 run.model(torch.arange(16)).pow(2).mean().backward()
                 run.optimizer.step()
