@@ -1,6 +1,6 @@
-"""The rows that a run's script has written between ``optimizer.step()`` and the commit.
+"""The rows that a run's script has written, and that wait for a step or a commit (_run/weights/writes.py).
 
-The servers can take them only after that step. Until then, the reads of this connection get them from here.
+Until the resident rows or the servers have them, the reads of this connection get them from here.
 """
 
 from __future__ import annotations

@@ -293,8 +293,11 @@ class Cluster:
                 array, shape = as_ids(ids)
                 flat.append((table._in(self, native), array))
                 shapes.append((shape + (table.dim,), np.float32))
-        pulled = zip(residents.pull_many(self, flat), shapes)
-        return [rows.reshape(shape).astype(dtype, copy=False) for rows, (shape, dtype) in pulled]
+        pulled = residents.pull_many(self, flat)
+        for (handle, array, *_), rows in zip(flat, pulled) if self._catalog.trailing_rows else ():
+            if (trailing := self._catalog.trailing_rows.get(handle.name)) is not None:
+                trailing.overwrite(array, rows)
+        return [rows.reshape(shape).astype(dtype, copy=False) for rows, (shape, dtype) in zip(pulled, shapes)]
 
     def push_many(self, items: Sequence[tuple], *, lr: Optional[float] = None) -> None:
         """Pushes gradients to several tables and tensors, together; returns when a quorum has all of them.

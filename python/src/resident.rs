@@ -29,6 +29,16 @@ fn wanted<'a>(items: &'a [(Py<TableHandle>, Ids<'_>)]) -> PyResult<Vec<(&'a Tabl
     items.iter().map(|(table, ids)| Ok((table.get().table()?, ids.as_slice()?))).collect()
 }
 
+type Item<'py> = (Py<TableHandle>, Ids<'py>, Floats<'py>);
+type BorrowedItem<'a> = (&'a Table, &'a [u64], &'a [f32]);
+
+fn borrowed_items<'a>(items: &'a [Item<'_>]) -> PyResult<Vec<BorrowedItem<'a>>> {
+    items
+        .iter()
+        .map(|(table, ids, values)| Ok((table.get().table()?, ids.as_slice()?, values.as_slice()?)))
+        .collect()
+}
+
 #[pymethods]
 impl ResidentRows {
     #[getter]
@@ -75,16 +85,11 @@ impl ResidentRows {
         py.detach(|| rows.set_rates(&rates)).map_err(|error| exception(py, error))
     }
 
-    fn train<'py>(
-        &self,
-        py: Python<'py>,
-        items: Vec<(Py<TableHandle>, Ids<'py>, Floats<'py>)>,
-    ) -> PyResult<()> {
-        let pushed = items
-            .iter()
-            .map(|(table, ids, grads)| Ok((table.get().table()?, ids.as_slice()?, grads.as_slice()?)));
-        let pushed = pushed.collect::<PyResult<Vec<_>>>()?;
-        wait(py, self.0.get()?.train(&pushed))?.map_err(|error| exception(py, error))
+    #[pyo3(signature = (items, written = Vec::new()))]
+    fn train<'py>(&self, py: Python<'py>, items: Vec<Item<'py>>, written: Vec<Item<'py>>) -> PyResult<()> {
+        let pushed = borrowed_items(&items)?;
+        let written = borrowed_items(&written)?;
+        wait(py, self.0.get()?.assign_and_train(&written, &pushed))?.map_err(|error| exception(py, error))
     }
 
     #[getter]

@@ -21,6 +21,7 @@ from numpy.typing import NDArray
 from evershard._step.hooks import Tick, Unseen
 from evershard._step.queue import StepQueue
 from evershard._step.threads import Thread, owner
+from evershard._trailing_rows import TrailingRows
 from evershard.errors import AlreadyClosed, EvershardError
 
 if TYPE_CHECKING:
@@ -28,6 +29,8 @@ if TYPE_CHECKING:
 
     Ids = NDArray[np.uint64]
     Floats = NDArray[np.float32]
+    #: A table, ascending ids, and their flat gradients or weights.
+    Item = tuple[TableHandle, Ids, Floats]
 
 REMEDY = "or use a function of run.after_step() with every=, or pass resident=False"
 #: How often the cache is resized.
@@ -40,11 +43,20 @@ Capacity = Callable[[int], int]
 class Accelerator(Protocol):
     """Has some of the resident rows in its memory, and applies all updates. See `Pools`."""
 
-    def train(self, gradients: Sequence[tuple[TableHandle, Ids, Floats]]) -> None: ...
+    def train(self, gradients: Sequence[Item], written: Sequence[Item]) -> None: ...
     def on_host(self) -> contextlib.AbstractContextManager[None]: ...
     def cut(self) -> Span | None: ...
     def settle(self) -> None: ...
     def close(self) -> None: ...
+
+
+class LeadingWrites(Protocol):
+    """The rows that the script has written before the next step. See `StepWrites`."""
+
+    @property
+    def rows(self) -> dict[str, TrailingRows]: ...
+    def drop(self) -> None: ...
+    def store_for(self, purpose: str) -> None: ...
 
 
 class Resident(abc.ABC):
@@ -69,6 +81,8 @@ class Resident(abc.ABC):
         self.has_open_step = False
         #: What the last boundary lacks. Only a commit that cannot wait for the next one takes such a boundary.
         self.unseen: Unseen | None = None
+        #: The next step carries them. Until then, the last boundary can be committed without them.
+        self.leading: LeadingWrites | None = None
         self._rates: list[tuple[TableHandle, float]] = []
         self._trainer = owner()
         #: Held while a thread trains, ticks or cuts. No thread waits for the servers' commit with it.
@@ -118,18 +132,29 @@ class Resident(abc.ABC):
         if self.rows is not None:
             self._send_rates(self.rows)
 
-    def train(self, items: list[tuple[TableHandle, Ids, Floats]]) -> None:
-        """Applies the gradients of the open step, all or none."""
+    def train(self, items: list[Item]) -> None:
+        """Applies the `leading` writes and then the step's gradients. If it refuses those, it does neither."""
         self._queue.raise_failure()
         self._trainer = owner()
         self.include([table for table, _, _ in items])
+        leading = {} if self.leading is None else self.leading.rows
         with self._lock:
+            rows = self._open_rows()
+            written = [(self.tables[name], one.ids, one.rows.reshape(-1)) for name, one in leading.items()]
             was_open, self.has_open_step = self.has_open_step, True
             try:
-                (self.accelerator or self._open_rows()).train(items)
+                (self.accelerator or rows).train(items, written)
             except EvershardError:
-                self.has_open_step = was_open
+                self.has_open_step = was_open or (bool(written) and rows.has_open_step)
                 raise
+        if self.leading is not None:
+            self.leading.drop()
+
+    def store_leading(self, table: str | None, purpose: str) -> None:
+        """Follows `commit`, for a call that needs this table or all of them on the servers."""
+        leading = self.leading
+        if leading is not None and owner() is self._trainer and (table is None or table in leading.rows):
+            leading.store_for(purpose)
 
     def can_assign(self, table: str) -> bool:
         """Whether the open step has trained, and can therefore carry a write to this table."""
@@ -149,7 +174,8 @@ class Resident(abc.ABC):
             return
         self._require_open()
         self._prepare_new_rows()
-        tables = {table.name: table for table in (*pushed, *self._trained())}
+        written = [self.tables[name] for name in (() if self.leading is None else self.leading.rows)]
+        tables = {table.name: table for table in (*written, *pushed, *self._trained())}
         with self._lock:
             self._close_rows()
             rows = self._queue.handle.resident_rows(list(tables.values()), self._capacity(0))
@@ -203,7 +229,7 @@ class Resident(abc.ABC):
         self._stopped.set()
         # It refers to the run's optimizer.
         self._trained = list
-        self.unseen = None
+        self.unseen = self.leading = None
         self._close_rows()
         self._watcher.finish()
 

@@ -100,22 +100,29 @@ def commit(cluster: Client, table: str | None, purpose: str) -> None:
     """Precedes a read of a table on the servers, or with None a use of the whole namespace."""
     for resident in _find(cluster, table) if _open else ():
         resident.commit(purpose)
+        resident.store_leading(table, purpose)
 
 
 def release(cluster: Client, table: str | None, purpose: str) -> None:
     """Precedes a write to a table, or with None to any table of the namespace."""
     for resident in _find(cluster, table) if _open else ():
+        resident.commit(purpose)
+        resident.store_leading(table, purpose)
         resident.release(purpose)
 
 
 @contextlib.contextmanager
 def redefining(cluster: Client, *tables: str) -> Iterator[None]:
     """Surrounds a change of definitions. A prefetch may take the hold in between, with the old ones."""
-    for table in tables:
-        release(cluster, table, "a change of a table's options")
+
+    def release_all() -> None:
+        for table in tables if _open else ():
+            for resident in _find(cluster, table):
+                resident.release("a change of a table's options")
+
+    release_all()
     yield
-    for table in tables:
-        release(cluster, table, "a change of a table's options")
+    release_all()
 
 
 def commit_before_death() -> None:
@@ -137,7 +144,8 @@ def _find(cluster: Client, table: str | None) -> Iterator[Resident]:
     for key, entry in _open.items():
         if (resident := key()) is None or not (table is None or table in resident.tables):
             continue
-        if entry.cluster() is cluster or (resident.is_ahead and _reaches(cluster, entry)):
+        is_ahead = resident.is_ahead or resident.leading is not None
+        if entry.cluster() is cluster or (is_ahead and _reaches(cluster, entry)):
             yield resident
 
 

@@ -143,12 +143,20 @@ def test_a_step_that_is_not_committed_drops_its_writes(team, monkeypatch):
     torch.testing.assert_close(train(team, resident=False), in_pytorch())
 
 
-@pytest.mark.parametrize("crash_at", [("top", 2), ("after step", 3)])
-def test_an_exception_returns_the_rows_to_the_last_commit(team, crash_at):
+@pytest.fixture
+def long_spans(monkeypatch):
+    """Only the first step commits by itself."""
+    monkeypatch.setattr(Spans, "is_due", lambda *_: False)
+    monkeypatch.setattr(Spans, "is_overdue", lambda *_: False)
+
+
+@pytest.mark.usefixtures("long_spans")
+@pytest.mark.parametrize(("crash_at", "steps"), [(("top", 2), 2), (("after step", 3), 1)])
+def test_an_exception_returns_the_rows_to_the_last_commit(team, crash_at, steps):
     expected = new_model()
     with pytest.raises(Crash):
         train(team, crash_at=crash_at)
-    script(expected, adagrad(expected.parameters()), [0], lambda: BATCHES[:2], PLACES[:3])
+    script(expected, adagrad(expected.parameters()), [0], lambda: BATCHES[:steps], PLACES[:3])
     torch.testing.assert_close(read(team), expected.state_dict())
 
 
@@ -243,17 +251,49 @@ def test_the_tables_of_a_checkpoint_have_the_writes_of_its_step(team, monkeypatc
         assert_equal(torch.from_numpy(one.rows), expected[one.ids])
 
 
-def test_writes_after_the_step_need_no_commit_of_resident_rows(team, monkeypatch):
+@pytest.mark.usefixtures("long_spans")
+@pytest.mark.parametrize("place", ["top", "after step"])
+def test_writes_in_a_batch_need_no_commit_of_resident_rows(team, monkeypatch, place):
     cuts, cut = [], Holder._cut
     monkeypatch.setattr(Holder, "_cut", lambda *arguments: cuts.append(1) or cut(*arguments))
-    monkeypatch.setattr(Spans, "is_due", lambda *_: False)
-    monkeypatch.setattr(Spans, "is_overdue", lambda *_: False)
     plain = new_model()
-    script(plain, adagrad(plain.parameters()), [0], lambda: BATCHES * 4, ["after step"])
+    script(plain, adagrad(plain.parameters()), [0], lambda: BATCHES * 4, [place])
     with open_run(team) as run:
-        script(run.module, run.optimizer, [0], lambda: run.batches(BATCHES * 4), ["after step"], run.model)
+        script(run.module, run.optimizer, [0], lambda: run.batches(BATCHES * 4), [place], run.model)
     torch.testing.assert_close(read(team), plain.state_dict())
     assert len(cuts) <= 3
+
+
+def test_a_write_that_waits_for_a_step_is_seen_and_kept_without_one(team):
+    """After the write, the batches refuse their gradient, scan, overwrite the row, step, and break."""
+    plain = new_model(has_head=False)
+    optimizer, rows = adagrad(plain.parameters()), plain[0].weight.detach()
+    with open_run(team, has_head=False, harmless=["*"]) as run:
+        table = run.module[0].table
+        for at, ids in enumerate(run.batches(BATCHES * 2)):
+            shift(run.module, ids)
+            shift(plain, ids)
+            torch.testing.assert_close(team.pull_many([(table, ids)])[0], rows[ids].numpy())
+            if at == 1:
+                run.model(ids).mul(torch.inf).sum().backward()
+                with pytest.raises(es.NonFiniteGradient):
+                    run.optimizer.step()
+                run.optimizer.zero_grad()
+                assert table.size() == ROWS
+            elif at == 2:
+                for some, found in table.scan():
+                    torch.testing.assert_close(found, rows.numpy()[some])
+            elif at == 3:
+                rows[ids[0]] = 7
+                table.assign(ids[:1], rows[ids[:1]])
+            elif at == 5:
+                break
+            for model, one in ((run.model, run.optimizer), (plain, optimizer)) if at in (0, 4) else ():
+                model(ids).square().sum().backward()
+                one.step()
+                one.zero_grad()
+    with es.connect(team.endpoints, namespace=team.namespace) as other:
+        torch.testing.assert_close(read(other, has_head=False), plain.state_dict())
 
 
 def test_a_checkpoint_is_cut_again_if_the_run_has_written_meanwhile(binary, tmp_path, monkeypatch):
@@ -354,9 +394,15 @@ def main(endpoints, namespace, home):
             torch.testing.assert_close(train(cluster, name, **options), in_pytorch())
             torch.distributed.barrier()
     with open_run(cluster, "overlapping", directory=f"{home}/{rank}") as run:
-        for _ in run.batches(BATCHES[:1]):
-            run.module[0].weight.data[torch.tensor([rank, rank + 1])] = 5 + rank
-            assert run.module[0].weight[:3, 0].tolist() == [5, 5, 6]
+        for at, ids in enumerate(run.batches(BATCHES)):
+            run.module[0].weight.data[torch.tensor([rank, rank + 1])] = at + rank
+            assert run.module[0].weight[:3, 0].tolist() == [at, at, at + 1]
+            with pytest.raises(RuntimeError, match="before the write") if at else contextlib.nullcontext():
+                run.module[0].table.size()
+            if at < 2:
+                run.model(ids).sum().backward()
+                run.optimizer.step()
+        assert cluster.table("overlapping.0").pull(range(3))[:, 0].tolist() == [2, 2, 3]
 
 
 def test_ranks_write_their_own_rows(team, tmp_path):

@@ -13,6 +13,7 @@ def test_the_device_gives_the_results_of_the_host(small, name):
         with est.Run(small, name, model, RULE, convert=OPEN, fresh=True, harmless=["*"]) as run:
             for ids in run.batches(SEEN * 2):
                 found.append(est.frequencies(model.item, ASKED))
+                model.item.weight.data[ids] *= 0.9
                 learn(run, ids.to(device))
                 with torch.no_grad():
                     found.append(model.eval()(ASKED.to(device)).cpu())

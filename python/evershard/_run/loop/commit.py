@@ -29,6 +29,8 @@ from evershard.timing import OTHER, timed
 class ScriptLoops(Protocol):
     """`Loops`, for a write to a weight."""
 
+    @property
+    def has_open_batch(self) -> bool: ...
     def check_write(self) -> None: ...
 
 
@@ -43,6 +45,9 @@ class UncommittedWeights(Protocol):
 
     def after_commit(self) -> None:
         """The new commit has them."""
+
+    def store_writes(self) -> None:
+        """No step follows the script's last writes to a weight. All ranks call this."""
 
     def note_ending(self) -> None:
         """An outermost loop has ended, and no commit has the layers of this moment."""
@@ -95,6 +100,7 @@ class Committer:
         if not self.has_just_committed:
             if moment != INSIDE:
                 self.store_span()
+                self.weights.store_writes()
             return
 
         # 1. Check. An error here leaves the cluster at the previous commit.

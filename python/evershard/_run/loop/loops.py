@@ -76,6 +76,10 @@ class Loops:
         loop = self._loop
         return loop if loop is not None and loop.is_open else None
 
+    @property
+    def has_open_batch(self) -> bool:
+        return self._loop is not None and self._loop.open_batches > 0
+
     def raise_pending(self) -> None:
         if self.error is not None:
             raise self.error

@@ -32,6 +32,7 @@ from evershard._torch.layers import state as module_state
 from evershard._torch.optim import Optimizer
 from evershard._torch.ranks import load_once
 from evershard._torch.tables import KeyedRows, upload
+from evershard._trailing_rows import TrailingRows
 from evershard.errors import AlreadyClosed, Conflict, EvershardError, Fenced, Unavailable
 from evershard.job import require_current, step_of
 from evershard.table import Table
@@ -76,7 +77,7 @@ class Weights(local_layers.Listener):
         self._loaded_rows: dict[str, int] = {}
         #: Whether a write to a weight has reached a table since then.
         self._has_written = False
-        self._step_writes = writes.StepWrites(job, optimizer)
+        self._step_writes = writes.StepWrites(job, optimizer, self._assign_now)
         #: Counts this start's commits, loads and writes.
         self.changes = 0
         #: By table: its count of steps when its rows last changed in another way, by a load or a rollback.
@@ -199,6 +200,9 @@ class Weights(local_layers.Listener):
 
     def before_tick(self) -> None:
         self._step_writes.record()
+
+    def store_writes(self) -> None:
+        self._step_writes.store()
 
     def after_commit(self) -> None:
         journal, has_changed = self._journal, self.loads > 0 or self._has_written
@@ -323,8 +327,22 @@ class Weights(local_layers.Listener):
         written = writes.of_all_ranks(self._optimizer, table, ids, rows)
         if not len(written.ids):
             return
+        self._note_change([table.name])
+        may_lead = self.loops is not None and self.loops.has_open_batch
+        for weight in self._optimizer.table_weights:
+            if weight.table.name == table.name and (census := weight.handle.census) is not None:
+                census.note_write(written.ids, step_of(job.join()).open_clock)
+                # Its next scan needs the write on the servers.
+                may_lead &= census.is_current(table)
+        if self._optimizer.awaits_tick():
+            self._step_writes.add(table, written)
+        else:
+            self._step_writes.add_early(table, written, may_lead)
 
-        def assign_now() -> None:
+    def _assign_now(self, table: Table, written: TrailingRows) -> None:
+        job = self._job
+
+        def write() -> None:
             residents.commit(job.cluster, None, "a write to a weight")
             with job.writing():
                 require_current(job.join())
@@ -335,15 +353,8 @@ class Weights(local_layers.Listener):
                 for chunk in upload.chunks(*written.rows.shape):
                     table.assign(written.ids[chunk], written.rows[chunk])
 
-        self._note_change([table.name])
-        for weight in self._optimizer.table_weights:
-            if weight.table.name == table.name and weight.handle.census is not None:
-                weight.handle.census.note_write(written.ids, step_of(job.join()).open_clock)
-        if self._optimizer.awaits_tick():
-            self._step_writes.add(table, written)
-        else:
-            writes.once(self._optimizer, assign_now)
-            self._has_written = True
+        writes.once(self._optimizer, write)
+        self._has_written = True
 
     def _skips_load(self, differs: Callable[[], bool]) -> bool:
         """A restart ignores loads until it has arrived. `differs` compares the state's rows with the tables."""
@@ -429,6 +440,7 @@ class Weights(local_layers.Listener):
 
     def confirm(self) -> None:
         """The script ends, and the run keeps the weights that its model has now."""
+        self.store_writes()
         if self._progress is None and self._unloaded.end():
             self._say("has ended without a loop or a use of its model, so its layers have been untrained until now")
         if self.is_exclusive and any(differs() for differs in self._early_loads):

@@ -152,12 +152,15 @@ class Pools:
             self._used = bus.Event(self.device)
             return Gathered([outputs[at] for at in range(len(lookups))], self._used, call)
 
-    def train(self, gradients: Sequence[Gradient]) -> None:
-        """Applies all or none. It waits for the device once, to check that they are finite."""
+    def train(self, gradients: Sequence[Gradient], written: Sequence[tuple[TableHandle, Ids, Floats]] = ()) -> None:
+        """As that of the rows. It waits for the device once, to check that the gradients are finite."""
         # The next batch's rows then travel during that wait.
         with self._working():
             self._make_room()
         matrices, items = self._checked(gradients)
+        for table, ids, weights in written:
+            with self.on_host():
+                self._rows.assign(table, ids, weights)
         located = earliest(rows.block.located if isinstance(rows, Placed) else None for _, _, rows in gradients)
         with self._working():
             self._make_room()

@@ -425,7 +425,7 @@ def read_settled(cluster: Any, parts: Sequence[Part], meanwhile: Meanwhile | Non
     for found in lookups.values():
         found.rows = None if found.rows is placed.ELSEWHERE else found.rows
     is_training = engine_of(cluster) is not None and torch.is_grad_enabled()
-    # The accelerator lacks the rows that the script has written since the step.
+    # The accelerator lacks the rows that the script has written, while they wait for a step or a commit.
     resident_lookups = [one for one in lookups.values() if one.table.name not in cluster._catalog.trailing_rows]
     placed.gather(cluster, [found for found in resident_lookups if found.gathered is None], is_training)
     rest = [at for at in range(len(parts)) if at not in lookups or lookups[at].gathered is None]

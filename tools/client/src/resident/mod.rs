@@ -169,7 +169,22 @@ impl ResidentRows {
     /// # Errors
     /// As a push, and then no row has changed. INVALID if the step has trained one of the tables already.
     pub async fn train(&self, pushed: &[(&Table, &[u64], &[f32])]) -> Result<(), Error> {
+        self.assign_and_train(&[], pushed).await
+    }
+
+    /// As [`ResidentRows::assign`] for each of `written`, and then [`ResidentRows::train`].
+    ///
+    /// # Errors
+    /// As those. If it refuses a gradient, it has assigned nothing.
+    pub async fn assign_and_train(
+        &self,
+        written: &[(&Table, &[u64], &[f32])],
+        pushed: &[(&Table, &[u64], &[f32])],
+    ) -> Result<(), Error> {
         let gradients = Gradients::of_all(&self.shared.inner, pushed, self.shared.has_bf16_sums).await?;
+        for (table, ids, weights) in written {
+            self.assign(table, ids, weights).await?;
+        }
         let wanted = Vec::from_iter(gradients.iter().map(|one| (one.table, &one.ids[..])));
         if wanted.is_empty() {
             return Ok(());
@@ -191,24 +206,21 @@ impl ResidentRows {
         trained.await?.ok_or_else(|| Error::invalid("a worker must follow the first one before it trains"))?
     }
 
-    /// Whether the open step has trained any rows, so that [`ResidentRows::assign`] can be part of it.
+    /// Whether the open step has changed any rows.
     #[must_use]
     pub fn has_open_step(&self) -> bool {
         self.shared.lock().has_open_step
     }
 
-    /// Replaces weights as a part of the open step, as the servers would just after that step. The ids must ascend.
+    /// Replaces weights as a part of the open step, as the servers would at this point. The ids must ascend.
     ///
     /// # Errors
-    /// As [`ResidentRows::lookup`]. INVALID unless the step has trained, or for a weight that is not finite.
+    /// As [`ResidentRows::lookup`]. INVALID for a follower without a hold, or for a weight that is not finite.
     pub async fn assign(&self, table: &Table, ids: &[u64], weights: &[f32]) -> Result<(), Error> {
         let weights = Gradients::of_weights(table, ids, weights)?;
-        let refusal = || Error::invalid("a write to resident rows must follow the update of their step");
-        if !self.has_open_step() {
-            return Err(refusal());
-        }
         let wanted = [(table, ids)];
         let assigned = self.with_rows(&wanted, |state, found| {
+            state.open_step(&[])?;
             let work = BTreeMap::from([(found[0].table, (&weights, &found[0]))]);
             update::apply(
                 &mut state.cache,
@@ -218,8 +230,11 @@ impl ResidentRows {
                 &self.shared.threads,
             );
             state.cache.places.outdate();
+            Ok(())
         });
-        assigned.await?.ok_or_else(refusal)
+        assigned
+            .await?
+            .ok_or_else(|| Error::invalid("a worker must follow the first one before it writes"))?
     }
 
     /// Ends the open step, where a stepwise worker would tick, and evicts rows down to the capacity.
