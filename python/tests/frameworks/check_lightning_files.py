@@ -85,7 +85,7 @@ def test_a_file_of_large_tables_loads_its_own_step(team, fit, tmp_path, kind):
         with pytest.raises(RuntimeError, match="is unbounded") as raised:
             Ranker.load_from_checkpoint(path)
         _, url, checkpoint, namespace = re.findall("'(.*?)'", str(raised.value))
-        assert outputs(est.load(url, "run", Ranker(), checkpoint=checkpoint, namespace=namespace))[:20] == best[:20]
+        assert outputs(est.load(url, "run", Ranker(), checkpoint=checkpoint, namespace=namespace)) == best
     else:
         assert outputs(Ranker.load_from_checkpoint(path, device=device)) == best
     assert outputs(module) == last != best

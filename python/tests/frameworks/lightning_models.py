@@ -47,7 +47,12 @@ class Ranker(pl.LightningModule):
 
 @torch.no_grad()
 def outputs(module):
-    return module(IDS).flatten().tolist()
+    """In eval mode, in which an unbounded table reads an id without a row as its copies do."""
+    was_training = module.training
+    try:
+        return module.eval()(IDS).flatten().tolist()
+    finally:
+        module.train(was_training)
 
 
 def trainer_in(directory, *callbacks, **options):
