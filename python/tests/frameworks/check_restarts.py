@@ -21,6 +21,7 @@ COMMANDS = {
     "daily": (12, "{script} train 1 --checkpoints file:///absent"),
     "dlrm": (6, "{script} --name dlrm --staleness 0"),
     "click_model": (6, "{script} --name clicks --batch 64 --test 500"),
+    "sequential_recommender": (12, "{script} --epochs 2"),
 }
 #: Each start is forked after these.
 IMPORTS = {
@@ -67,8 +68,8 @@ def test_a_script_that_ends_must_end_at_the_same_step(check):
 
 def test_no_example_is_left_out():
     found = {path.stem for path in EXAMPLES.glob("*.py") if any(map(path.read_text().count, ("Run(", "run_trainer(")))}
-    # A stream's batches depend on when its events arrive, and first_run starts a cluster of its own.
-    assert found == {*COMMANDS, "online", "first_run"}
+    # A stream's batches depend on when its events arrive, and first_run and ported start clusters of their own.
+    assert found == {*COMMANDS, "online", "first_run", "ported"}
 
 
 @pytest.mark.parametrize("example", COMMANDS)
@@ -80,7 +81,7 @@ def test_an_example_resumes_exactly(binary, tmp_path, request, monkeypatch, exam
 
     (steps, command), script = COMMANDS[example], EXAMPLES / f"{example}.py"
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
-    if example in ("ranker", "dlrm"):
+    if example in ("ranker", "dlrm", "sequential_recommender"):
         request.getfixturevalue("movielens")
     if example == "ranker":
         python(script, "pretrain")
