@@ -26,6 +26,8 @@ from typing import NamedTuple
 
 import torch
 
+from evershard._torch.compat import memory
+
 _USERFAULTFD = {"x86_64": 323, "aarch64": 282}
 _USER_MODE_ONLY = 1
 _API, _REGISTER, _UNREGISTER, _WRITEPROTECT = 0xC018AA3F, 0xC020AA00, 0x8010AA01, 0xC018AA06
@@ -142,6 +144,9 @@ class Pages:
                 if stamp is None or stamp[0] != mapping.inode:
                     return None
                 guard.files[mapping.path] = stamp
+        # Beyond the end of a file that has become shorter, reading the edges would kill the process.
+        if guard.files and not list(memory.pieces(guard.addresses[-1:])):
+            return None
         try:
             fcntl.ioctl(self._faults, _REGISTER, struct.pack("4Q", guard.start, size, _REGISTER_MODE_WP, 0))
             self._set_protection(guard, _WRITEPROTECT_MODE_WP)

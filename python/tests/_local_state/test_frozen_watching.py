@@ -113,6 +113,15 @@ def test_a_write_to_a_mapped_file_is_found(enter, tmp_path):
     assert tensor.any() and settled() == []
 
 
+@needs_pages
+def test_a_mapped_file_that_has_become_shorter_is_not_read(tmp_path):
+    (path := tmp_path / "weights").write_bytes(bytes(SIZE))
+    with path.open("r+b") as file:
+        tensor = torch.frombuffer(mmap.mmap(file.fileno(), 0, mmap.MAP_PRIVATE), dtype=torch.uint8)
+        file.truncate(SIZE // 2)
+    assert pages.of_process().protect([range(tensor.data_ptr() + 1, tensor.data_ptr() + SIZE - 1)]) == [None]
+
+
 def test_discarded_pages_are_found(enter):
     memory = mmap.mmap(-1, SIZE, mmap.MAP_PRIVATE)
     tensor = torch.frombuffer(memory, dtype=torch.uint8).fill_(1)
