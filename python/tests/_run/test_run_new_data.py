@@ -1,5 +1,7 @@
 """A start that trains nothing raises if its data is new, or may be."""
 
+import weakref
+
 import pytest
 import torch
 from test_run import IDS, SAME_DATA, team  # noqa: F401
@@ -8,8 +10,15 @@ from torch.utils.data import DataLoader
 
 import evershard as es
 import evershard.torch as est
+from evershard._data import identity
 
 # ruff: noqa: F811
+
+
+@pytest.fixture(autouse=True)
+def no_other_data(monkeypatch):
+    """A run without ``data=`` considers all leased data of the process, such as a constant of another test file."""
+    monkeypatch.setattr(identity, "live", weakref.WeakSet())
 
 
 def with_data(run, make, epochs=1):
