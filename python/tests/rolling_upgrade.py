@@ -14,6 +14,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest import mock
 
 import numpy as np
 
@@ -43,7 +44,8 @@ class Servers:
         first = free_ports(2 * len(NODES + SPARES))
         self.directory, self.processes = directory, {}
         self.ports = {node: first + 2 * (node - 1) for node in NODES + SPARES}
-        self.urls = {node: f"http://127.0.0.1:{port}" for node, port in self.ports.items()}
+        scheme = "https" if "EVERSHARD_TLS_CERT" in os.environ else "http"
+        self.urls = {node: f"{scheme}://127.0.0.1:{port}" for node, port in self.ports.items()}
         self.endpoints = ",".join(self.urls[node] for node in NODES)
 
     def start(self, node, binary, *flags):
@@ -219,8 +221,18 @@ def on_old_cluster(steps, old, new, directory, shards, stage_steps):
             steps(servers, load, old, new)
 
 
+def tls_variables(server, certs):
+    """Creates certificates with that server's tool, and returns the settings of the nodes and the clients."""
+    command = [server.with_name("evershardctl"), "certs", "init", f"--dir={certs}", "--node=127.0.0.1"]
+    subprocess.check_output(command, timeout=120)
+    files = {"TLS_CERT": "127.0.0.1/tls.crt", "TLS_KEY": "127.0.0.1/tls.key", "TLS_CA": "ca.crt"}
+    files |= {"ACCESS_FILE": "access.toml", "TOKEN_FILE": "admin.token"}
+    return {f"EVERSHARD_{name}": str(certs / file) for name, file in files.items()}
+
+
 def main(old, new, directory):
-    on_old_cluster(upgrade, old, new, directory / "upgrade", shards=4, stage_steps=LARGE_LOAD)
+    with mock.patch.dict(os.environ, tls_variables(old, directory / "certs")):
+        on_old_cluster(upgrade, old, new, directory / "upgrade", shards=4, stage_steps=LARGE_LOAD)
     os.environ.update(EVERSHARD_MEMORY_BUDGET="16MiB", EVERSHARD_DIRECT_READS_ABOVE_BYTES="1MiB")
     os.environ.update(EVERSHARD_LOG_RETAIN_BYTES="64KiB", EVERSHARD_AUTO_BALANCE="false")
     on_old_cluster(exchange_snapshots, old, new, directory / "snapshots", shards=1, stage_steps=SMALL_LOAD)
