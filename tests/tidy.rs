@@ -297,7 +297,7 @@ fn older_cluster_versions_are_only_in_readers_of_stored_data() {
         }
         let text = read(file).unwrap_or_default();
         let is_served = |name: &str| {
-            let served = ["MIN", "MAX", "RESIDENT_ROWS", "HISTORIES", "TEXT_KEY", "RELEASES"];
+            let served = ["MIN", "MAX", "RESIDENT_ROWS", "HISTORIES", "TEXT_KEY", "RELEASES", "SUMMARIES"];
             served.iter().any(|served| name.starts_with(served))
         };
         let names_one = text.split("CLUSTER_VERSION_").skip(1).any(|name| !is_served(name));
