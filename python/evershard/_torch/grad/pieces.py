@@ -27,7 +27,7 @@ from evershard.errors import TooLarge
 #: A piece of a table fits into a processor's cache. Its scores against many queries may be larger.
 _TABLE_VALUES, _RESULT_VALUES = 1 << 20, 1 << 24
 #: How many ids one call lets the servers reduce.
-_SUMMARY_IDS = 1 << 18
+_SUMMARY_IDS = 1 << 17
 _TESTS_OF_FINITENESS = ("isfinite", "isinf", "isnan", "isneginf", "isposinf")
 #: A table, and the rows of it from which a tensor's are computed: the first id, and the distance between ids.
 Origin = tuple["InPieces", int, int]
@@ -110,9 +110,10 @@ class _Rows(NamedTuple):
 
     def summaries(self, summary: Summary) -> Iterator[Values | None]:
         """Those of the servers, for `_SUMMARY_IDS` rows each."""
-        count = self.size[self.axis]
-        for start in range(0, count, _SUMMARY_IDS):
-            yield self.source.summarize(self.ids_at(np.arange(start, min(start + _SUMMARY_IDS, count))), summary)
+        ids = range(self.first, self.first + self.distance * self.size[self.axis], self.distance)
+        for start in range(0, len(ids), _SUMMARY_IDS):
+            some = ids[start : start + _SUMMARY_IDS]
+            yield self.source.summarize(np.arange(some.start, some.stop, some.step).view(np.uint64), summary)
 
     def origins(self) -> list[Origin]:
         found = self.source.origins()

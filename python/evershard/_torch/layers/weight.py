@@ -166,7 +166,8 @@ class TableWeight(_Weight, InPieces):
         # Only this process has the last step of a stepwise run, until it is committed.
         if has_result(table) and residents.holding(table.cluster, table.name) is None:
             return None
-        is_zeros = np.zeros(len(ids), bool) if padding is None or self.member.stores_padding() else ids == padding
+        if padding is None or self.member.stores_padding() or not (is_zeros := ids == padding).any():
+            return _summaries.of_rows(table, ids, summary.statistic, summary.by_row)
         asked = ids if summary.by_row else ids[~is_zeros]
         if (values := _summaries.of_rows(table, asked, summary.statistic, summary.by_row)) is None:
             return None
