@@ -1,6 +1,6 @@
 # Packages the output of `make dist`. Build from the repository's root:
-#   docker build -f deploy/Dockerfile --target server -t evershard:0.10.0 .
-#   docker build -f deploy/Dockerfile --target worker -t evershard-worker:0.10.0 .
+#   docker build -f deploy/Dockerfile --target server -t evershard:0.11.0 .
+#   docker build -f deploy/Dockerfile --target worker -t evershard-worker:0.11.0 .
 
 # Both bases need a glibc at least as new as the manylinux tag of the files in dist/.
 ARG SERVER_BASE=debian:trixie-slim
