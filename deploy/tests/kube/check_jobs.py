@@ -1,5 +1,6 @@
 """Jobs of the trainers' chart end by themselves, with the bits of an undisturbed run. `-s` shows the stalls."""
 
+import itertools
 import os
 
 import pytest
@@ -7,6 +8,9 @@ from support import run, wait_for
 
 from . import manual
 from .training import Training
+
+#: A kill repeats the span in training and the one in its commit. Each lasts a second, or more on a busy machine.
+REPEATED_STEPS_MAX = 10
 
 
 @pytest.fixture
@@ -31,7 +35,7 @@ def assert_undisturbed(cluster, new_training):
     def check(training):
         step, digest = training.weights()
         steps = [number for number, _ in training.steps()]
-        assert steps == sorted(steps), "a committed step was repeated"
+        assert all(last - resumed < REPEATED_STEPS_MAX for last, resumed in itertools.pairwise(steps)), steps
         # Kubernetes may not have noticed a lost machine yet. A pod that it puts there keeps a Job from completing.
         cluster.power_on_all()
         undisturbed = new_training(f"{training.files.name}-undisturbed")
