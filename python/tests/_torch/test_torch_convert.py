@@ -1,8 +1,10 @@
 """convert() and materialize() against the original model."""
 
 import copy
+import gc
 import io
 import pickle
+import sys
 import time
 from functools import partial
 
@@ -15,7 +17,6 @@ from torch_models import ADAGRAD, DIM, ROWS, Net, assert_same, batch, learn, on_
 import evershard as es
 import evershard.torch as est
 from evershard import _many_tables, initialize_once
-from evershard._torch.compat import private
 from evershard._torch.tables import upload
 
 
@@ -280,7 +281,19 @@ class Looping(nn.Module):
         return self.layers[1](self.layers[0](torch.cat(rows, 1))).square().mean()
 
 
-@pytest.mark.skipif(private.is_under_compile is bool, reason="an older PyTorch does not tell whether it compiles")
+def test_calls_of_the_model_do_not_free_none(small, name):
+    """Before Python 3.12, None counts its references, and the interpreter aborts when they reach 0."""
+    ours, _ = pair(small, name)
+    counts = []
+    for _ in range(3):
+        with torch.no_grad():
+            for _ in range(100):
+                ours(batch(0))
+        gc.collect()
+        counts.append(sys.getrefcount(None))
+    assert counts[2] > counts[1] - 50
+
+
 def test_lookups_in_a_loop_leave_the_layers_compiled(small, name):
     (ours, plain), nodes = pair(small, name, Looping), []
     compiled = {ours: torch.compile(ours, backend=lambda graph, _: nodes.extend(graph.graph.nodes) or graph.forward)}

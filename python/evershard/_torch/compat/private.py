@@ -20,6 +20,7 @@ from torch.utils._pytree import tree_unflatten as tree_unflatten
 from torch.utils.data import DataLoader
 
 from evershard._torch.compat.uncompiled import eager as eager
+from evershard._torch.compat.uncompiled import is_under_compile as is_under_compile
 from evershard._torch.compat.uncompiled import untraced as untraced
 
 # Tensors.
@@ -196,12 +197,6 @@ class Resizable(nn.Module):
     def _load_from_state_dict(self, *args: Any) -> None:
         self.resize_for(*args[:2])
         super()._load_from_state_dict(*args)
-
-
-#: True if ``torch.compile`` watches the calls of this thread. For `untraced` functions.
-is_under_compile: Callable[[], Any] = getattr(
-    getattr(getattr(torch._C, "_dynamo", None), "eval_frame", None), "get_eval_frame_callback", bool
-)
 
 
 def route_calls(module: nn.Module, function: Callable) -> None:

@@ -55,6 +55,16 @@ def _compiler_switch() -> Callable[[object], object]:
     return cast(Callable[[object], object], torch._C._dynamo.eval_frame.set_eval_frame)
 
 
+@untraced
+def is_under_compile() -> bool:
+    """Whether ``torch.compile`` watches the calls of this thread. For `untraced` functions."""
+    # In PyTorch 2.6, each call of `get_eval_frame_callback` drops a reference to its result, until that is freed.
+    set_compiler = torch._C._dynamo.eval_frame.set_eval_frame
+    compiler = set_compiler(None)
+    set_compiler(compiler)
+    return bool(compiler)
+
+
 def iterate(items: Generator[Item, None, None]) -> Iterator[Item]:
     """As `eager`, for a generator. It adds only a generator's frame to the stack, and keeps no item alive."""
     set_compiler = _compiler_switch()

@@ -244,7 +244,7 @@ def _use(key: Key) -> None:
 
 @untraced
 def _depth(owner: Lookahead) -> int:
-    _state.is_compiled = bool(is_under_compile())
+    _state.is_compiled = is_under_compile()
     if _state.is_compiled and not (_state.calls or owner.has_exposed_layers):
         owner.has_exposed_layers = True
         eager(compiled_layers.expose)(owner.module)
