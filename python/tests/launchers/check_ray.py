@@ -114,7 +114,7 @@ def weights(cluster, tmp_path_factory):
     done = subprocess.run([sys.executable, home / "train.py"], capture_output=True, text=True, timeout=1800)
     output = done.stdout + done.stderr
     assert done.returncode == 0 and not list(home.glob("kill-*")), output
-    assert all(re.search(f"run {name!r} continues at step [67]", output) for name in ("killed", "leased")), output
+    assert all(re.search(f"run {name!r} continues at step [1-7]", output) for name in ("killed", "leased")), output
     names = {}
     exec(preamble, names)
     return {name: est.materialize(est.load(cluster, name, names["Model"]())).state_dict() for name in functions}

@@ -12,14 +12,26 @@ from pathlib import Path
 import isolation
 import pytest
 from slurm_cluster import LOCAL_DISK, Job, call
-from slurm_jobs import ROOT, WAIT_ONCE, WEIGHTS, lose, next_start, running, slurm, submit, undisturbed  # noqa: F401
+from slurm_jobs import (  # noqa: F401
+    REPEATED_STEPS_MAX,
+    ROOT,
+    WAIT_ONCE,
+    WEIGHTS,
+    before_a_step,
+    lose,
+    next_start,
+    running,
+    slurm,
+    submit,
+    undisturbed,
+)
 
 import evershard as es
 
 # ruff: noqa: F811
 
 
-def test_a_job_survives_everything_without_losing_a_step(undisturbed, slurm, tmp_path):
+def test_a_job_survives_everything_without_losing_a_commit(undisturbed, slurm, tmp_path):
     """Slow: five starts, two minutes of waiting for the silent node's server, and one for the lost first node."""
 
     def preempt_and_move():
@@ -48,17 +60,18 @@ def test_a_job_survives_everything_without_losing_a_step(undisturbed, slurm, tmp
         call("scontrol", "update", f"JobId={job.id}", "TimeLimit=1-0")
 
     job = submit(tmp_path, "--nodes=3")
-    job.expect("committed")
+    job.expect("trained")
     first = job.nodes()
-    for interrupt in (
-        preempt_and_move,
-        lose_a_node_silently,
-        lambda: lose(slurm, job["BatchHost"]),
-        reach_the_time_limit,
+    preempt = before_a_step(tmp_path, preempt_and_move)
+    for interrupt, repeated_max in (
+        (preempt, 0),
+        (lose_a_node_silently, REPEATED_STEPS_MAX),
+        (lambda: lose(slurm, job["BatchHost"]), REPEATED_STEPS_MAX),
+        (before_a_step(tmp_path, reach_the_time_limit), 0),
     ):
         last, resumed, output = next_start(job, interrupt)
-        assert resumed in (last, last + 1), output
-        assert interrupt is not preempt_and_move or not set(first) & set(job.nodes())
+        assert 0 <= last + 1 - resumed <= repeated_max, output
+        assert interrupt is not preempt or not set(first) & set(job.nodes())
     (tmp_path / "hurry").touch()
     assert job.end() == "COMPLETED" and job.expect(WEIGHTS)[0] == undisturbed and job["Restarts"] == "4"
 
@@ -69,8 +82,9 @@ def test_local_disks_return_to_a_checkpoint_only_after_a_loss(undisturbed, slurm
         lose(slurm, job["BatchHost"])
 
     job = submit(tmp_path, "--nodes=3", f"--local-disk={LOCAL_DISK}", "--checkpoint-minutes=0.2")
-    stopped, resumed, output = next_start(job, lambda: call("scancel", "--batch", "--signal=USR1", job.id))
-    assert resumed in (stopped, stopped + 1) and "from the end of the previous start" in output, output
+    warn = before_a_step(tmp_path, lambda: call("scancel", "--batch", "--signal=USR1", job.id))
+    stopped, resumed, output = next_start(job, warn)
+    assert resumed == stopped + 1 and "from the end of the previous start" in output, output
     before = set(tmp_path.glob("data/checkpoints/**/cluster-*"))
     last, resumed, output = next_start(job, lose_the_first_node)
     assert stopped <= resumed <= last + 1, output

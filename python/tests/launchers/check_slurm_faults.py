@@ -1,6 +1,7 @@
-"""Faults that must cost a Slurm job no step, no data and no person."""
+"""Faults that must cost a Slurm job no commit, no data and no person."""
 
 import http.client
+import itertools
 import os
 import random
 import re
@@ -14,15 +15,17 @@ import isolation
 import pytest
 from slurm_cluster import LOCAL_DISK, Job, call
 from slurm_jobs import (  # noqa: F401
+    REPEATED_STEPS_MAX,
     TRAIN,
     WAIT_ONCE,
     WEIGHTS,
-    committed,
+    before_a_step,
     lose,
     next_start,
     running,
     slurm,
     submit,
+    trained,
     undisturbed,
 )
 
@@ -35,7 +38,7 @@ TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=1",
 def await_steps(job, count=3):
     offset = len(job.output())
     for _ in range(count):
-        offset = job.expect("committed", offset).end()
+        offset = job.expect("trained", offset).end()
 
 
 def ctl(folder, words):
@@ -52,11 +55,11 @@ def server_nodes(job):
 
 
 def finish(job, folder, undisturbed):
-    """The job must have repeated no committed step."""
+    """The job must have repeated only the steps since a recent commit."""
     (folder / "hurry").touch()
     assert job.expect(WEIGHTS)[0] == undisturbed
-    steps = committed(job.output())
-    assert steps == sorted(steps), job.output()
+    pairs = itertools.pairwise(trained(job.output()))
+    assert all(last - resumed < REPEATED_STEPS_MAX for last, resumed in pairs), job.output()
     assert job.end() == "COMPLETED", job.output()
 
 
@@ -66,7 +69,7 @@ def test_a_frozen_start_ends_when_it_thaws_and_spares_the_data(undisturbed, slur
     old = job["BatchHost"]
     slurm.freeze(old)
     slurm.mark([old], "DOWN")
-    job.expect(r"(?s)start 1.*committed")
+    job.expect(r"(?s)start 1.*trained")
     # It stays cut off, so Slurm cannot end its processes.
     slurm.send(old, signal.SIGCONT)
     isolation.wait(lambda: not slurm.processes(old, rb"evershard[.\0]|paced_training"), job.output, 120)
@@ -86,7 +89,7 @@ def test_the_last_node_leaves_the_state(undisturbed, slurm, tmp_path):
         isolation.wait(lambda: job["JobState"] == "PENDING" or "start 1" in job.output(), job.output)
 
     job = submit(tmp_path, "--nodes=3")
-    job.expect("committed")
+    job.expect("trained")
     first = job["BatchHost"]
     slurm.mark([first], "DRAIN")
     next_start(job, lose_two_nodes)
@@ -95,22 +98,20 @@ def test_the_last_node_leaves_the_state(undisturbed, slurm, tmp_path):
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("EVERSHARD_TEST_SEEDS", 1))))
-def test_a_job_goes_back_after_a_power_failure_of_all_its_nodes(undisturbed, slurm, tmp_path, seed):
+def test_a_job_continues_after_a_power_failure_of_all_its_nodes(undisturbed, slurm, tmp_path, seed):
     job = submit(tmp_path, "--nodes=3")
-    job.expect(r"committed 2\.")
+    job.expect(r"trained 2\.")
     time.sleep(random.Random(seed).uniform(0, 5))
     nodes = job.nodes()
     for action in (slurm.freeze, slurm.switch_off):
         for node in nodes:
             action(node)
     slurm.mark(nodes, "DOWN")
-    job.expect(r"has lost its local state.*so it repeats \d+ step")
-    (tmp_path / "hurry").touch()
-    assert job.expect(WEIGHTS)[0] == undisturbed
-    assert job.end() == "COMPLETED", job.output()
+    job.expect(r"(?s)start 1.*trained")
+    finish(job, tmp_path, undisturbed)
 
 
-def test_three_servers_on_two_nodes_are_named_and_no_step_is_lost(undisturbed, slurm, tmp_path):
+def test_three_servers_on_two_nodes_are_named_and_no_commit_is_lost(undisturbed, slurm, tmp_path):
     assert submit(tmp_path, "--nodes=3", command=["true"]).end() == "COMPLETED"
     job = submit(tmp_path, "--nodes=2 --ntasks=3 --ntasks-per-node=2")
     weak = job.expect(r"(\w+) has two of the three servers")[1]
@@ -132,9 +133,10 @@ def test_a_job_leaves_a_broken_node_but_not_a_broken_script(slurm, tmp_path):
 
 def test_a_signal_for_the_steps_requeues_unless_it_is_sigterm(slurm, tmp_path):
     job = submit(tmp_path, "--nodes=1")
-    job.expect("committed")
-    last, resumed, output = next_start(job, lambda: call("scancel", "--signal=USR1", job.id))
-    assert resumed in (last, last + 1), output
+    job.expect("trained")
+    warn = before_a_step(tmp_path, lambda: call("scancel", "--signal=USR1", job.id))
+    last, resumed, output = next_start(job, warn)
+    assert resumed == last + 1, output
     call("scancel", "--signal=TERM", job.id)
     assert job.end() == "FAILED" and job["Restarts"] == "1", job.output()
 
@@ -172,7 +174,7 @@ def test_a_lost_local_disk_keeps_a_rewind(slurm, tmp_path):
     await_steps(job)
     await_checkpoint()
     await_steps(job)
-    spike = committed(job.output())[-1]
+    spike = trained(job.output())[-1]
     await_checkpoint()
     await_steps(job)
     # The ranks cannot react, and the node is lost at once.
@@ -180,7 +182,7 @@ def test_a_lost_local_disk_keeps_a_rewind(slurm, tmp_path):
     assert not ctl(tmp_path, f"run rewind paced --before-step {spike} --yes").returncode
     lose(slurm, job["BatchHost"])
     start = job.expect("evershard: start 1").start()
-    assert int(job.expect(r"committed (\d+)", start)[1]) < spike, job.output()
+    assert int(job.expect(r"trained (\d+)", start)[1]) < spike, job.output()
 
 
 @pytest.mark.parametrize("command", [TRAIN, TORCHRUN], ids=["plain", "torchrun"])
@@ -201,7 +203,7 @@ def test_spares_take_over_ranks_and_servers(undisturbed, slurm, tmp_path, comman
 
 def test_a_job_with_spares_is_requeued_when_it_loses_its_batch_script(undisturbed, slurm, tmp_path):
     job = submit(tmp_path, "--nodes=4 --no-kill", "--spares=1")
-    job.expect("committed")
+    job.expect("trained")
     next_start(job, lambda: lose(slurm, job["BatchHost"]))
     next_start(job, lambda: call("scancel", "--batch", "--signal=USR1", job.id))
     finish(job, tmp_path, undisturbed)

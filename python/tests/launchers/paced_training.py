@@ -1,4 +1,7 @@
-"""Trains slowly until the file ``hurry`` exists, so that a test can interrupt it. Each task of srun is one rank."""
+"""Trains slowly until the file ``hurry`` exists, so that a test can interrupt it. Each task of srun is one rank.
+
+If rank 0 finds the file ``hold``, it removes that, and waits in its batch for a signal.
+"""
 
 import hashlib
 import os
@@ -22,13 +25,15 @@ with cluster, est.Run(cluster, "paced", model, es.Adagrad(lr=0.1), local=torch.o
     for ids in run.batches(list(batches)):
         if os.path.exists(f"broken-{socket.gethostname()}"):
             raise RuntimeError("this node is broken")
+        if not run.rank and os.path.exists("hold"):
+            os.remove("hold")
+            time.sleep(900)
         time.sleep(0 if os.path.exists("hurry") else float(os.environ.get("STEP_SECONDS", 0.5)))
         (run.model(ids).squeeze(1) - ids / 100).square().mean().backward()
         run.optimizer.step()
         run.optimizer.zero_grad()
-        # The earlier steps are durable once this one has pushed.
         if not run.rank:
-            os.write(1, f"committed {run.step - 1}. It is {time.time():.3f} on {socket.gethostname()}.\n".encode())
+            os.write(1, f"trained {run.step - 1}. It is {time.time():.3f} on {socket.gethostname()}.\n".encode())
     if not run.rank:
         weights = b"".join(one.detach().numpy().tobytes() for one in run.materialize().parameters())
         print(f"weights {hashlib.sha256(weights).hexdigest()} after {run.step} steps on {run.world_size} ranks")

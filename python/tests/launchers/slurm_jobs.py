@@ -5,12 +5,15 @@ import shlex
 import sys
 from pathlib import Path
 
+import isolation
 import pytest
 from slurm_cluster import Cluster, Job
 
 ROOT = Path(__file__).parents[3]
 TRAIN = [sys.executable, str(Path(__file__).with_name("paced_training.py"))]
 WEIGHTS = r"weights \w+ after 150 steps on 3 ranks"
+#: A kill repeats the span in training and the one in its commit. Each lasts a second, or more on a busy machine.
+REPEATED_STEPS_MAX = 6
 #: It ends at once in a job's second start.
 WAIT_ONCE = ["sh", "-c", 'echo waiting; [ "$SLURM_RESTART_COUNT" ] || exec sleep 900']
 
@@ -47,19 +50,30 @@ def undisturbed(running, tmp_path_factory):
     return job.expect(WEIGHTS)[0]
 
 
-def committed(text):
-    return [int(step) for step in re.findall(r"committed (\d+)\.", text)]
+def trained(text):
+    return [int(step) for step in re.findall(r"trained (\d+)\.", text)]
 
 
 def next_start(job, interrupt):
     """Returns the last step before the interruption, the first one after it, and the output since."""
     offset = len(job.output())
-    job.expect(r"(?s)(committed.*){3}", offset)
+    job.expect(r"(?s)(trained.*){3}", offset)
     interrupt()
     start = job.expect(r"evershard: start [1-9]", offset).start()
-    job.expect(r"committed \d+\.", start)
+    job.expect(r"trained \d+\.", start)
     output = job.output()
-    return committed(output[:start])[-1], committed(output[start:])[0], output[offset:]
+    return trained(output[:start])[-1], trained(output[start:])[0], output[offset:]
+
+
+def before_a_step(folder, interrupt):
+    """SIGTERM commits the last step only if it finds rank 0 before ``step()``."""
+
+    def hold_and_interrupt():
+        (folder / "hold").touch()
+        isolation.wait(lambda: not (folder / "hold").exists(), lambda: "rank 0 has begun no batch")
+        interrupt()
+
+    return hold_and_interrupt
 
 
 def lose(slurm, node):
