@@ -4,8 +4,9 @@ One worker and three nodes (R=3, eight shards, fsync) each have a network namesp
 same RTT. A plain step is a pull and a push; a BSP step also ticks. `ping` measures all links while the steps run.
 Round trips per step are the growth of the median step over the growth of the mean RTT, both from the first RTT.
 
-`run` and `run-overlap` are steps of `est.Run`, without and with `overlap=True`. Half of each batch is rows that the
-step before has changed. A sleep stands for a computation that covers the commit, and is not counted in the step.
+`run-default` is a step of `est.Run` with its defaults. `run` and `run-overlap` are stepwise, without and with overlap.
+Half of each batch is rows that the step before has changed, and the others are mostly new. A sleep stands for a
+computation that covers the commit, and is not counted in the step.
 
 Needs root, iproute2 and ping, and Debian's vde-wirefilter if the kernel lacks netem. The namespaces have no route out.
 """
@@ -43,7 +44,9 @@ from evershard.binary import find_binary
 WORKER, NODES = 4, (1, 2, 3)
 PAIRS = list(itertools.combinations((*NODES, WORKER), 2))
 WARM_UP_SECONDS = 0.5
-KINDS = ["plain", "BSP", "run", "run-overlap"]
+#: By kind of run: its `overlap=`.
+OVERLAPS = {"run-default": None, "run": False, "run-overlap": True}
+KINDS = ["plain", "BSP", *OVERLAPS]
 #: A kind of step, and the added RTT.
 Case = tuple[str, int]
 
@@ -129,6 +132,8 @@ def start_cluster(directory: Path) -> es.Cluster:
     for node in NODES:
         flags = f"server --node-id {node} --listen {address(node)}:7400 --peers {urls} --bootstrap-shards 8 --insecure"
         command = [*on(node, ""), find_binary(), *flags.split(), "--data", str(directory / f"node{node}")]
+        # Stepwise runs need recovery points.
+        command += ["--checkpoint-target", (directory / "points").as_uri()]
         with open(directory / f"node{node}.log", "w") as log:
             subprocess.Popen(command, stdout=log, stderr=log)
     try:
@@ -181,7 +186,7 @@ def measure(args: cli.Args, directory: Path) -> None:
         for kind in sorted(set(args.kinds) - set(operations)):
             import network_run
 
-            runs[kind] = stack.enter_context(network_run.start(cluster, kind, args.dim, kind == "run-overlap"))
+            runs[kind] = stack.enter_context(network_run.start(cluster, kind, args.dim, OVERLAPS[kind]))
         # In turns, so that a change in the machine's speed affects all cases.
         #: By kind: the median step and the mean RTT of this round's first turn.
         first: dict[str, np.ndarray] = {}

@@ -15,7 +15,7 @@ ROWS, WARM_UP, STEPS_MIN = 100_000, 3, 10
 NOT_OF_THE_RUN = ["steps", "rtts", "times", "ids", "gradients"]
 
 
-def start(cluster: es.Cluster, name: str, dim: int, overlap: bool) -> est.Run:
+def start(cluster: es.Cluster, name: str, dim: int, overlap: bool | None) -> est.Run:
     torch.set_num_threads(1)
     model = torch.nn.Embedding(ROWS, dim)
     return est.Run(cluster, name, model, es.Adagrad(lr=0.1), overlap=overlap, harmless=NOT_OF_THE_RUN)
