@@ -36,7 +36,7 @@ class Benchmark(NamedTuple):
     repeats: int = 1
 
 
-TABLE_CASES = "fbgemm run-overlap run run-stale run-overlap-state usual-overlap"
+TABLE_CASES = "fbgemm run-default usual-default run-overlap run run-stale usual-overlap"
 WIDE_CASES = "step new-rows start first-request evaluation large-model forks whole-tables search close idle"
 BENCHMARKS = {
     "tables": Benchmark(f"training --cases {TABLE_CASES} --steps 60 --turns 3"),

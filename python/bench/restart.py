@@ -1,7 +1,7 @@
-"""Measures the seconds from a fault to the next committed step, under torchrun.
+"""Measures the seconds from a fault until the job has passed that step, under torchrun.
 
 Each job has two ranks and three servers, and must end with the bits of an undisturbed one. Its script imports PyTorch,
-and then computes for --head seconds.
+and then computes for --head seconds. The run has the default settings, so it repeats the steps since its last commit.
 
 ranks  A rank meets the --faults in turn: SIGKILL, an exception and SIGSTOP. Jobs with and without restart_here() run
        in turns, with the same lease. So does a plain job, which has local tables and torch.save. It is spared SIGSTOP,
@@ -36,14 +36,14 @@ import evershard as es
 FAULTS = ["kill", "raise", "stop"]
 #: By column: the script's flags.
 KINDS = {"plain": ["--plain"], "torchrun": [], "restart_here": ["--restart-here"]}
-STEPS_BETWEEN = 20
+STEPS_BETWEEN = restart_hosts.STEPS_BETWEEN
 TIMEOUT_SECONDS = 300.0
 
 
 def options(add: cli.Add) -> None:
     add("--rounds", type=cli.count, default=3)
     add("--head", type=float, default=3.0, help="CPU seconds of the script after its imports")
-    add("--lease", type=cli.positive, default=4.0)
+    add("--lease", type=cli.positive, default=10.0, help="in seconds; the default is that of a run")
     add("--faults", nargs="+", choices=FAULTS, default=FAULTS)
 
 
@@ -51,7 +51,6 @@ class Job:
     """One launch of restart_job.py, which describes the files in `folder`."""
 
     def __init__(self, cluster: es.Cluster, folder: Path, flags: list[str]):
-        self._cluster = cluster
         self._folder = folder
         self._is_plain = "--plain" in flags
         script = [str(Path(__file__).with_name("restart_job.py")), ",".join(cluster.endpoints), str(folder), *flags]
@@ -74,8 +73,7 @@ class Job:
         if self._is_plain:
             self._wait(lambda: self._first_steps() > starts)
         else:
-            described = self._cluster.job(self._folder.name, 2).describe
-            self._wait(lambda: described()["workers"][0]["clock"] > step)
+            self._wait((self._folder / f"reached-{step + 1}").exists)
         return time.monotonic() - began
 
     def bits(self) -> str:

@@ -32,7 +32,8 @@ from evershard.binary import find_binary
 #: Each fault, with the rank whose process or host it hits. A killed rank gives the unit.
 FAULTS = [("kill", 1), ("silent", 0), ("term", 0), ("kill", 0), ("silent", 1), ("term", 1)]
 TITLES = {"kill": "a rank is killed", "silent": "a host falls silent", "term": "a host gets SIGTERM"}
-STEPS_BETWEEN = 20
+#: A step takes over 10 ms, so commits fall between two faults.
+STEPS_BETWEEN = 170
 TIMEOUT_SECONDS = 300.0
 SUBNET = "10.77.1"
 SERVERS = [f"{SUBNET}.{node}:7400" for node in (1, 2, 3)]
@@ -83,12 +84,11 @@ class Job:
 
     def __init__(self, cluster: es.Cluster, folder: Path, lease: float, flags: list[str]):
         self._folder = folder
-        self._described = cluster.job(folder.name, 2).describe
         endpoints = ",".join(cluster.endpoints)
         self._command = [sys.executable, "-m", "torch.distributed.run", "--nnodes=2", "--max-restarts=100"]
         self._command += ["--rdzv-backend=evershard", f"--rdzv-endpoint={endpoints}", f"--rdzv-id={folder.name}"]
         self._command += [f"--rdzv-conf=lease={lease}", str(Path(__file__).with_name("restart_job.py")), endpoints]
-        self._command += [str(folder), f"--lease={lease}", "--directory=.", *flags]
+        self._command += [str(folder), f"--lease={lease}", *flags]
         self._hosts = [Host(folder, self._command) for _ in range(2)]
         self._wait(lambda: all("has seat" in host.log for host in self._hosts))
 
@@ -108,7 +108,7 @@ class Job:
         else:
             self._hosts.remove(host)
             host.launcher.terminate()
-        self._wait(lambda: self._clock() > step)
+        self._reach(step + 1)
         seconds = time.monotonic() - began
         if fault != "kill":
             host.launcher.wait(TIMEOUT_SECONDS)
@@ -123,7 +123,7 @@ class Job:
         """The job waits at `step` for a last spare. Returns the seconds from the last step until all have exited."""
         self.add_spare()
         (self._folder / f"continue-{step}").touch()
-        self._wait(lambda: self._clock() >= steps)
+        self._reach(steps - 1)
         began = time.monotonic()
         self.bits()
         return time.monotonic() - began
@@ -132,8 +132,8 @@ class Job:
         self._wait(lambda: all(host.launcher.poll() == 0 for host in self._hosts))
         return (self._folder / "bits").read_text()
 
-    def _clock(self) -> int:
-        return int(self._described()["workers"][0]["clock"])
+    def _reach(self, step: int) -> None:
+        self._wait((self._folder / f"reached-{step}").exists)
 
     def _wait(self, condition: Callable[[], bool]) -> None:
         deadline = time.monotonic() + TIMEOUT_SECONDS

@@ -1,8 +1,8 @@
 """The training script of restart.py. Its folder's name is that of the run.
 
 At each step of --wait-at, rank 1 writes its process id to `waiting-STEP`, once, and raises when `raise-STEP` appears,
-or goes on when `continue-STEP` does. --first-wait-at does the same for rank 0. In the end, rank 0 writes a digest of
-the weights to `bits`.
+or goes on when `continue-STEP` does. --first-wait-at does the same for rank 0. Each step begins by creating
+`reached-STEP`. In the end, rank 0 writes a digest of the weights to `bits`.
 
 With --plain, it trains without Evershard, and rank 0 creates a file `stepped-START` after the first step of each start.
 """
@@ -46,6 +46,7 @@ def await_fault(folder: Path, step: int) -> None:
 
 
 def compute(model: nn.Module, ids: torch.Tensor, rank: int, step: int, args: argparse.Namespace) -> None:
+    (args.folder / f"reached-{step}").touch()
     if step in (args.wait_at if rank else args.first_wait_at):
         await_fault(args.folder, step)
     time.sleep(0.01)
@@ -62,11 +63,7 @@ def train_in_run(model: nn.Module, data: TensorDataset, args: argparse.Namespace
     name = args.folder.name
     if args.restart_here:
         est.restart_here(cluster, name)
-    rule = es.Adagrad(lr=0.1)
-    directory = (args.directory or args.folder).resolve()
-    with est.Run(
-        cluster, name, model, rule, local=torch.optim.Adam, overlap=True, directory=directory, lease=args.lease
-    ) as run:
+    with est.Run(cluster, name, model, es.Adagrad(lr=0.1), local=torch.optim.Adam, lease=args.lease) as run:
         loader = DataLoader(data, BATCH, sampler=DistributedSampler(data, run.world_size, run.rank))
         for (ids,) in run.batches(loader):
             compute(run.model, ids, run.rank, run.step, args)
@@ -114,7 +111,6 @@ def main() -> None:
     parser.add_argument("--head", type=float, default=0.0)
     parser.add_argument("--wait-at", type=int, action="append", default=[])
     parser.add_argument("--first-wait-at", type=int, action="append", default=[])
-    parser.add_argument("--directory", type=Path, help="of the local state; by default the folder")
     parser.add_argument("--restart-here", action="store_true")
     parser.add_argument("--plain", action="store_true")
     args = parser.parse_args()
