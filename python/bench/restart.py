@@ -1,7 +1,7 @@
 """Measures the seconds from a fault until the job has passed that step, under torchrun.
 
 Each job has two ranks and three servers, and must end with the bits of an undisturbed one. Its script imports PyTorch,
-and then computes for --head seconds. The run has the default settings, so it repeats the steps since its last commit.
+and then computes for --head seconds. The run has resident rows, so it repeats the steps since its last commit.
 
 ranks  A rank meets the --faults in turn: SIGKILL, an exception and SIGSTOP. Jobs with and without restart_here() run
        in turns, with the same lease. So does a plain job, which has local tables and torch.save. It is spared SIGSTOP,
@@ -43,7 +43,7 @@ TIMEOUT_SECONDS = 300.0
 def options(add: cli.Add) -> None:
     add("--rounds", type=cli.count, default=3)
     add("--head", type=float, default=3.0, help="CPU seconds of the script after its imports")
-    add("--lease", type=cli.positive, default=10.0, help="in seconds; the default is that of a run")
+    add("--lease", type=cli.positive, default=4.0, help="in seconds (default: 4, as with spares or restart_here)")
     add("--faults", nargs="+", choices=FAULTS, default=FAULTS)
 
 
