@@ -66,6 +66,7 @@ nav:
       - reference/metrics.md
       - guide/rust.md
       - guide/grpc.md
+      - reference/older-releases.md
       - CHANGELOG.md
   - Contribute:
       - CONTRIBUTING.md
