@@ -258,11 +258,16 @@ def test_an_error_commits_the_last_step_only_if_the_deferred_values_are_unchange
     assert train(team, tmp_path, "run", script) == 1 + changes
 
 
-def test_a_stepwise_run_names_a_value_that_slows_it(team, tmp_path, capsys):
+@pytest.mark.parametrize(
+    "make, count",
+    [(Meter, 4000), (lambda: torch.from_numpy(np.zeros(50_000)), 60)],
+    ids=["objects", "batches_from_numpy"],
+)
+def test_a_stepwise_run_names_a_value_that_slows_it(team, tmp_path, capsys, make, count):
     def script(run, point):
-        samples = [Meter() for _ in range(4000)]
+        samples = [make() for _ in range(count)]
         for ids in run.batches(IDS.split(1)[:20]):
-            learn(run, ids + samples[0].count)
+            learn(run, ids + len(samples) - count)
 
     train(team, tmp_path, "run", script, resident=False)
     assert "compares or stores samples in each step" in capsys.readouterr().err

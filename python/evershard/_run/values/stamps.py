@@ -180,8 +180,10 @@ class _Walk(pickle.Pickler):
 
     def _digest(self, whole: Allocation, view: range) -> object:
         digest, size = self._known.digests.of(whole, view, self._visit)
+        # Memory that is not certain passes through a pipe.
+        self._byte_cost += size // 2 if whole.is_certain else size
         # The kernel scans a guard's page table.
-        self._byte_cost += size // 2 + len(view) // 4096
+        self._byte_cost += len(view) // 4096
         return digest
 
 
