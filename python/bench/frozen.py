@@ -83,7 +83,9 @@ def train_in_trainer(cluster: es.Cluster | None, name: str, model: Model, ids: t
         trainer = transformers.Trainer(model, given, train_dataset=[{"ids": one} for one in ids])
         trainer.remove_callback(transformers.PrinterCallback)
         if cluster is not None:
-            est.run_trainer(cluster, name, trainer, RULE, overlap=True, harmless=["model.times"])
+            # Comparing the data in each step would hide the cost of the frozen layers.
+            harmless = ["model.times", "trainer.train_dataset"]
+            est.run_trainer(cluster, name, trainer, RULE, overlap=True, harmless=harmless)
         trainer.train()
 
 

@@ -29,7 +29,10 @@ import evershard.torch as est
 def measure(cluster: Any, model: torch.nn.Module, mirror: bool, loader: Any, args: cli.Args) -> list[float]:
     """Milliseconds per step: in all, of the worker's CPU, and of the servers' CPU."""
     name = uuid.uuid4().hex
-    with est.Run(cluster, name, model, local=torch.optim.Adam, overlap=not args.no_overlap, mirror=mirror) as job:
+    overlap = not args.no_overlap
+    with est.Run(
+        cluster, name, model, local=torch.optim.Adam, overlap=overlap, mirror=mirror, harmless=training.PREPARED
+    ) as job:
         endings = habits.endings("usual", job.model, job.optimizer)
         times = training.measure(job.model, job.batches(loader), endings, monitor.pids(cluster), args)
     # The servers would otherwise flush the last upload during the next run.

@@ -16,7 +16,6 @@ import signal
 import statistics
 import tempfile
 import time
-import warnings
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from multiprocessing.synchronize import Event
@@ -41,8 +40,9 @@ def new_model() -> torch.nn.Module:
     return torch.nn.Sequential(torch.nn.Embedding(1000, 8), torch.nn.Linear(8, 1))
 
 
-def open_run(cluster: es.Cluster, checkpoints: es.CheckpointEvery | None = None) -> est.Run:
-    return est.Run(cluster, "run", new_model(), es.Adagrad(lr=0.1), local=torch.optim.Adam, checkpoints=checkpoints)
+def open_run(cluster: es.Cluster, checkpoints: es.CheckpointEvery | None = None, stage: str | None = None) -> est.Run:
+    rule = es.Adagrad(lr=0.1)
+    return est.Run(cluster, "run", new_model(), rule, local=torch.optim.Adam, checkpoints=checkpoints, stage=stage)
 
 
 def train(run: est.Run) -> Iterator[None]:
@@ -88,9 +88,11 @@ def load(cluster: es.Cluster, _url: str, timed: Timed) -> Iterator[None]:
 
 
 def close_run(cluster: es.Cluster, _url: str, timed: Timed) -> Iterator[None]:
-    while True:
+    for number in itertools.count():
         with contextlib.ExitStack() as opened:
-            list(itertools.islice(train(opened.enter_context(open_run(cluster))), 3))
+            # Without a new stage, the finished run would train nothing.
+            run = opened.enter_context(open_run(cluster, stage=f"stage-{number}"))
+            list(itertools.islice(train(run), 3))
             with timed():
                 opened.close()
         yield
@@ -120,8 +122,6 @@ def logged(path: pathlib.Path) -> Iterator[None]:
 def repeat(name: str, endpoints: list[str], folder: pathlib.Path, stop: Event) -> None:
     call = next(one for one in CALLS if one.__name__ == name)
     torch.set_num_threads(1)
-    # Taking three more steps at each start is intended.
-    warnings.simplefilter("ignore", es.LoopWarning)
     with es.connect(endpoints, namespace=name.replace("_", "-")) as cluster:
         for _ in call(cluster, (folder / "checkpoints").as_uri(), functools.partial(logged, folder / name)):
             if stop.wait(random.uniform(0, CALLS[call])):

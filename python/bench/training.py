@@ -62,6 +62,8 @@ DIM, BATCH, RATE = 32, 2048, 0.05
 WARM_UP = 10
 #: The steps of `resume` and `habits` are divided into this many runs on each side.
 TURNS = 4
+#: The variable with all batches. Unless it is `harmless`, a stepwise run compares them in each step.
+PREPARED = ["loader"]
 
 
 class Loop(NamedTuple):
@@ -94,6 +96,8 @@ class Times(NamedTuple):
     server_cpu: float
     #: The calls of `wait_for_commit` in all timed steps.
     waits: float
+    #: The step without the last one, which waits for the commit at the loop's end.
+    early_step: float
 
 
 class Model(nn.Module):
@@ -155,11 +159,14 @@ def measure(
         return np.array([time.perf_counter(), time.thread_time(), time.process_time(), usage.cpu_seconds(servers)])
 
     for step, _ in enumerate(stepping(model, loader, endings, args)):
+        last_began = time.perf_counter()
         if step == WARM_UP:
             est.timings(reset=True)
             start = now()
     times = (now() - start) * 1e3 / (step + 1 - WARM_UP)
-    return Times._make([*times, est.timings().get("wait_for_commit", {}).get("calls", 0)])
+    waits = est.timings().get("wait_for_commit", {}).get("calls", 0)
+    early_step = (last_began - start[0]) * 1e3 / max(step - WARM_UP, 1)
+    return Times._make([*times, waits, early_step])
 
 
 def train(model: Any, cluster: Any, loop: Loop, loader: Any, args: cli.Args, resumes: bool = False) -> Times:
@@ -190,6 +197,20 @@ def overlap_of(case: str) -> bool | None:
     return None if "default" in case else "overlap" in case
 
 
+def new_run(case: str, cluster: es.Cluster, model: nn.Module, rule: es.Adagrad | es.Adam, args: cli.Args) -> est.Run:
+    return est.Run(
+        cluster,
+        case,
+        model,
+        rule,
+        local=torch.optim.Adam if case in USUAL else None,
+        device=args.device,
+        overlap=overlap_of(case),
+        mirror=False if "state" in case else None,
+        harmless=[] if "default" in case else PREPARED,
+    )
+
+
 @contextmanager
 def plain_run(case: str, cluster: Any, loader: list[torch.Tensor], args: cli.Args) -> Iterator[Training]:
     model, rule = Model(layers=0), es.Adagrad(lr=RATE)
@@ -199,16 +220,14 @@ def plain_run(case: str, cluster: Any, loader: list[torch.Tensor], args: cli.Arg
         """The sleep stands for the update of the other values."""
         model.get_buffer("state")[:1].add_(1)
 
-    mirror = False if "state" in case else None
-    with est.Run(cluster, case, model, rule, device=args.device, overlap=overlap_of(case), mirror=mirror) as job:
+    with new_run(case, cluster, model, rule, args) as job:
         endings = [job.optimizer.step, job.optimizer.zero_grad, change_state]
         yield job.model, job.batches(loader, staleness=int("stale" in case)), endings
 
 
 @contextmanager
 def usual_run(case: str, cluster: Any, loader: list[torch.Tensor], args: cli.Args) -> Iterator[Training]:
-    options: dict[str, Any] = {"local": torch.optim.Adam, "device": args.device, "overlap": overlap_of(case)}
-    with est.Run(cluster, case, UsualModel(), es.Adam(), **options) as job:
+    with new_run(case, cluster, UsualModel(), es.Adam(), args) as job:
         endings = habits.endings("usual", job.model, job.optimizer)
         yield job.model, job.batches(loader), endings
 
