@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections.abc import Callable, Sequence
+from time import monotonic
 from typing import TYPE_CHECKING
 
 from evershard._step.holder import Arrival
@@ -12,7 +13,7 @@ from evershard._step.hooks import BoundaryState, Tick
 from evershard._step.notices import POLL_SECONDS, SILENCE_SECONDS, Notice, Peers, polling
 from evershard._step.queue import StepQueue
 from evershard._step.resident import REMEDY, Capacity
-from evershard._step.threads import owner
+from evershard._step.threads import Thread, owner
 from evershard._step.together import Rank
 from evershard.errors import DeadlineExceeded, EvershardError
 from evershard.timing import WAIT_FOR_COMMIT, Span
@@ -111,6 +112,16 @@ class Follower(Rank):
                 is_refused = notice.is_over or notice.cut < wanted <= notice.delayed
                 if notice.committed >= wanted or is_refused or waited > heard_at + SILENCE_SECONDS:
                     return
+
+    def await_attempt(self, thread: Thread, seconds: float) -> None:
+        """A read of the store blocks once the first rank's host has fallen silent, so the thread cannot notice that."""
+        deadline = monotonic() + seconds
+        silent = 0.0
+        while thread.is_alive() and silent < SILENCE_SECONDS and monotonic() < deadline:
+            reads = self._notices.reads
+            thread.join(POLL_SECONDS)
+            # A pause of this process counts as one poll.
+            silent = silent + POLL_SECONDS if reads == self._notices.reads else 0.0
 
     def release(self, purpose: str) -> None:
         """The write then waits like another client's."""

@@ -51,6 +51,8 @@ class Notices:
         self._lock = threading.Lock()
         #: The newest one that this rank has written or read.
         self.last = Notice()
+        #: How many reads of a notice have returned.
+        self.reads = 0
         self._answered = 0
         if rank:
             self.answer(0)
@@ -66,6 +68,7 @@ class Notices:
     def read(self) -> Notice:
         found = Notice(*self._get("notice"))
         self.last = max(self.last, found)
+        self.reads += 1
         return found
 
     def answer(self, serial: int) -> None:

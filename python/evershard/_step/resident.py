@@ -219,6 +219,10 @@ class Resident(abc.ABC):
         The worker ends after this.
         """
 
+    def await_attempt(self, thread: Thread, seconds: float) -> None:
+        """Waits for a thread that calls `commit_within`, as long as that can still succeed."""
+        thread.join(seconds)
+
     @abc.abstractmethod
     def release(self, purpose: str) -> None:
         """Surrounds a write of this process to a resident table."""

@@ -131,7 +131,7 @@ def commit_before_death() -> None:
         attempt = functools.partial(resident.commit_within, DYING_SECONDS)
         thread = Thread("evershard-last-commit", attempt, lambda: None, may_stay=lambda: True)
         thread.start()
-        thread.join(DYING_SECONDS)
+        resident.await_attempt(thread, DYING_SECONDS)
 
 
 def _residents() -> list[Resident]:

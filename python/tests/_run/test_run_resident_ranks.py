@@ -10,6 +10,7 @@ import random
 import shutil
 import signal
 import sys
+import threading
 import time
 import warnings
 from concurrent.futures import ThreadPoolExecutor
@@ -29,8 +30,9 @@ import evershard as es
 import evershard.torch as est
 from evershard._local_state import pages
 from evershard._local_state.shipping import Shipping
-from evershard._step import rates
+from evershard._step import rates, residents
 from evershard._step.hooks import Hook, Slot
+from evershard._step.notices import Notices
 from evershard._step.spans import Spans
 from evershard.job import step_of
 
@@ -213,6 +215,32 @@ def only_the_first_step_commits_by_itself():
     stack.enter_context(mock.patch.object(Spans, "is_due", lambda spans, steps: spans._is_hurried))
     stack.enter_context(mock.patch.object(Spans, "is_overdue", lambda spans: False))
     return stack
+
+
+def a_follower_ends_without_the_store(cluster):
+    """Its reads block, as they do once the first rank's host has fallen silent."""
+    is_back = threading.Event()
+    get = Notices._get
+
+    def get_later(notices, key):
+        is_back.wait(20)
+        is_back.set()
+        return get(notices, key)
+
+    def at_top(run):
+        with alone(1) as is_it:
+            if is_it and run.step == 5:
+                with mock.patch.object(Notices, "_get", get_later), mock.patch.object(residents, "DYING_SECONDS", 60):
+                    residents.commit_before_death()
+                assert not is_back.is_set()
+                is_back.set()
+
+    with only_the_first_step_commits_by_itself():
+        finish(cluster, at_top=at_top)
+
+
+def test_a_rank_that_must_end_does_not_wait_for_a_silent_first_rank(play):
+    play(2, (a_follower_ends_without_the_store,))
 
 
 def one_rank_reads(cluster, width, rank):
